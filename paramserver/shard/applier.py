@@ -40,7 +40,7 @@ MAX_INLINE_COST = 800.0
 A round trip to the thread takes 80 microseconds with an idle core and 500 with a shared one.
 """
 MAX_DIRECT_SIZE = 1 << 17
-"""The number of weights that any optimizer updates within `MAX_INLINE_COST`."""
+"""The largest number of weights that every optimizer can update within `MAX_INLINE_COST`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -53,7 +53,7 @@ class _QueuedWork:
 
 
 class _NoWork(Work):
-    """An empty job, for which the applier still has to compile the table's optimizers."""
+    """Work that computes nothing. Submitting it makes the applier compile the table's optimizers."""
 
     def prepare(self) -> Job:
         return Job(())
@@ -128,7 +128,7 @@ class Applier:
         return queued.done
 
     def run_codec(self, function: Callable[[CodecRunner], T]) -> asyncio.Future[T]:
-        """Call a function that encodes or decodes on the thread, between two jobs."""
+        """Run an encoding or decoding function on the applier's thread, between two jobs."""
         loop = asyncio.get_running_loop()
         try:
             return loop.run_in_executor(self._thread, function, self._codec_runner)
@@ -136,10 +136,12 @@ class Applier:
             raise ConnectionLost("this shard is shutting down") from None
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
-        """Like `run_codec`, but after the table's earlier pushes are decoded and their work is done.
+        """Decode a push on the applier's thread, after the table's earlier work has finished.
 
-        Only encoded bytes count toward the receive budget, and top-k expands a thousandfold. So a
-        burst of pushes has to wait in encoded form. Submit the result's work without awaiting.
+        Only the encoded bytes of a push count toward the receive budget, and a top-k push can grow a
+        thousandfold when it is decoded. A burst of pushes therefore has to wait in encoded form. The
+        caller must submit the work for the decoded push before it awaits anything, so that the next
+        push waits for that work.
         """
         async with self._decoding.setdefault(table, asyncio.Lock()):
             if earlier := [queued.done for queued in self._queue if queued.work.table is table]:
@@ -233,7 +235,7 @@ class Applier:
         return runners
 
     def _build(self, optimizer: OptimizerSpec) -> tuple[OptimizerRunner, OptimizerRunner | None]:
-        """Return an optimizer's device runner, and a NumPy runner if that is bit-identical."""
+        """Build an optimizer's device runner, and a NumPy runner if both give identical results."""
         assert self._device is not None
         try:
             runner = OptimizerRunner(self._device, optimizer)

@@ -1,14 +1,26 @@
 """Deduplicates SSP and ASP pushes, so that each slice applies a push exactly once.
 
-A push is identified by (worker incarnation, sequence number). It also carries its worker's low
-watermark of acknowledged sequence numbers, so only a sliding window is stored per worker. A
-retry of an in-flight push waits for the original, a retry of an applied push is acknowledged
-without effect, and a push below the window is rejected.
+A client cannot tell a lost request from a lost reply, so it sends the push again in both cases.
+Without deduplication, a lost reply would apply the gradient twice.
 
-The least recently active workers are expired, and their delayed retries must not be mistaken for
-new pushes. Incarnations increase monotonically, so any greater than the highest expired one is new.
-Any other unknown worker is rejected unless it declares that it never sent the push before.
-An evicted incarnation is rejected permanently.
+A push is identified by its worker's incarnation and a sequence number. It also carries
+``acknowledged_below``, the number below which the worker will retry no push. The shard therefore
+stores only a sliding *window* of sequence numbers for each worker. A retry of a push that is still in
+flight waits for the original, a retry of an applied push is acknowledged without effect, and a push
+below the window is rejected.
+
+For example, worker w1 sends push 7 with ``acknowledged_below=7``, and the reply is lost. Its retry
+finds 7 in the window, and is acknowledged without a second update. Then w1 sends push 8 with
+``acknowledged_below=8``, and the shard forgets push 7. If a delayed duplicate of push 7 arrives now,
+it is below the window, and is rejected with `StaleSequence`.
+
+The windows are replicated with the weights; see `DedupLog.apply_entry`. The log also fences evicted
+workers; see `DedupLog.evict`.
+
+To bound its memory, the log expires the windows of the least recently active workers. A delayed retry
+from such a worker must not be mistaken for a new push. Incarnation numbers only increase, so an
+unknown worker is certainly new if its incarnation is higher than every expired incarnation. Any other
+unknown worker is rejected, unless it declares that it has never sent this push before.
 """
 
 from __future__ import annotations
@@ -26,7 +38,7 @@ from paramserver.shard.replication.messages import (
 MAX_UNACKED = 4096
 """Maximum number of unacknowledged pushes per worker."""
 MAX_WORKERS = 1024
-"""Maximum number of workers tracked, equal to a peer's connection limit."""
+"""Maximum number of workers that have a window. It equals a peer's limit on connections."""
 MAX_EVICTED = 4096
 """Maximum number of evicted incarnations tracked individually."""
 NEVER = -1
@@ -54,7 +66,10 @@ class _Window:
 
 
 class DedupLog:
-    """Per-worker windows of the recent pushes to one table. In bitmasks, bit ``i`` is slice ``i``."""
+    """Records each worker's recent pushes to one table, and the workers that were evicted.
+
+    Sets of slices are passed as bitmasks, in which bit ``i`` stands for slice ``i``.
+    """
 
     def __init__(self) -> None:
         self._windows: dict[PeerId, _Window] = {}  # most recently active last
@@ -130,7 +145,7 @@ class DedupLog:
             self._expire_oldest()
 
     def record(self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int) -> None:
-        """Mark a push that was never in flight as applied at the slices in the bitmask ``slices``."""
+        """Mark a push as applied at the slices in the bitmask ``slices``, without a call of `begin`."""
         window = self._advance(worker, acknowledged_below)
         in_flight, applied = window.seen.get(sequence, UNSEEN)
         if in_flight or sequence >= window.acknowledged_below:
@@ -141,7 +156,10 @@ class DedupLog:
             self._expire_oldest()
 
     def _advance(self, worker: PeerId, acknowledged_below: int) -> _Window:
-        """Return a worker's window as the most recently active, without its acknowledged pushes."""
+        """Slide a worker's window past its acknowledged pushes, and return the window.
+
+        The worker becomes the most recently active, and so the last to be expired.
+        """
         window = self._windows.pop(worker, None) or _Window()
         self._windows[worker] = window
         if acknowledged_below > window.acknowledged_below:
@@ -152,7 +170,11 @@ class DedupLog:
         return window
 
     def end(self, worker: PeerId, sequence: int, slices: int, applied: int) -> None:
-        """Mark a push as finished at ``slices`` and as applied at ``applied``; both are bitmasks."""
+        """Record that a push is no longer in flight at the slices in the bitmask ``slices``.
+
+        ``applied`` is the bitmask of the slices that applied the push. At the others, a retry counts
+        as new.
+        """
         window = self._windows[worker]
         seen = window.seen.pop(sequence)
         remaining = PushState(seen.in_flight & ~slices, seen.applied | applied)
@@ -166,7 +188,18 @@ class DedupLog:
     # Replication
 
     def apply_entry(self, entry: DedupEntry, index: int) -> None:
-        """Merge an entry from another replica's log for slice ``index``."""
+        """Merge an entry from another replica's log for slice ``index``.
+
+        A replica must know the ID of a push exactly if its weights contain that push. Otherwise,
+        after a failover, it would apply a retry twice or drop a push that it lacks. So an entry
+        always travels in the same batch as the weights that contain its push, and a snapshot carries
+        all of `entries`.
+
+        For example, primary A applies push 7 of worker w1, replicates it to backup B, and dies before
+        it replies. B is promoted, finds (w1, 7) in its log, and acknowledges the retry without
+        applying it. Had A died before sending the batch, B would have neither the update nor the
+        entry, and would apply the retry.
+        """
         name, incarnation, sequence, acknowledged_below, kind = entry
         worker, bit = PeerId(name, incarnation), 1 << index
         if kind is EntryKind.EXPIRED_WATERMARK:
@@ -211,7 +244,20 @@ class DedupLog:
                 window.seen[sequence] = seen._replace(applied=seen.applied & ~(1 << index))
 
     def evict(self, worker: PeerId) -> int:
-        """Ban a worker incarnation; return its highest accepted sequence number, or -1."""
+        """Fence a worker incarnation, so that all its later pushes are rejected with `Evicted`.
+
+        An evicted worker may only be frozen or cut off, and may still have pushes on their way. In
+        SSP and ASP, the scheduler gives the worker's examples to another worker only after every
+        primary has committed the eviction. Without this fence, both workers could apply gradients of
+        the same examples, and the run would not count them as repeated.
+
+        For example, w1 freezes just before it sends push 12 and is evicted. This method returns 11,
+        and w2 takes over the examples. When w1 wakes up, its push 12 is rejected, even by a backup
+        that was promoted meanwhile, because evictions are replicated. It can rejoin as a new
+        incarnation.
+
+        Returns the highest sequence number that was accepted from the worker, or -1 if there is none.
+        """
         self._evicted[worker] = None
         if len(self._evicted) > MAX_EVICTED:
             oldest = next(iter(self._evicted))

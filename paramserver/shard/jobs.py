@@ -30,10 +30,11 @@ UPDATE_COST = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
 
 @dataclass(slots=True)
 class Sum:
-    """Add (values, weight) summands to ``total`` in order; ``first`` overwrites it.
+    """An operation that adds ``summands``, which are (values, weight) pairs, to ``total`` in order.
 
-    If ``total`` is float64, each summand is multiplied by its weight: a microbatch's example count,
-    or 1 for a sum. These products are exact below 2^29 examples, so only the additions round.
+    If ``first`` is True, the previous contents of ``total`` are ignored. The weights are used only if
+    ``total`` is float64. A weight is a microbatch's number of examples, or 1 for a sum that is
+    already weighted. The products are exact below 2^29 examples, so only the additions round.
     """
 
     total: Floats | Doubles
@@ -80,7 +81,10 @@ class Copy:
 
 @dataclass(slots=True)
 class CheckBounded:
-    """Clear `Job.bounded` unless these arrays, which no update touches, are bounded."""
+    """An operation that sets `Job.bounded` to False if a value in ``arrays`` is too large.
+
+    It covers the ranges that an update skips, which the optimizer does not check.
+    """
 
     arrays: Sequence[Floats]
 
@@ -126,7 +130,10 @@ class SumSquares:
 
 @dataclass(slots=True)
 class Merge:
-    """Apply a DiLoCo round with `apply_outer_step`, and set ``checksum`` to that of the result."""
+    """An operation that applies a DiLoCo round, and stores the hash of the result in ``checksum``.
+
+    See `apply_outer_step` for the other fields.
+    """
 
     step: OuterStep
     total: Floats
@@ -140,7 +147,7 @@ Op = Sum | Average | Updates | Copy | CheckBounded | Combine | Dot | Clamp | Sum
 
 
 class Job:
-    """A sequence of operations. After an out-of-memory error, `run` resumes at the failed one.
+    """A sequence of operations. After an out-of-memory error, `run` resumes at the failed operation.
 
     Attributes:
         cost: Estimated run time with NumPy on one core, in microseconds.

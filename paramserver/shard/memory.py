@@ -10,9 +10,15 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.errors import OutOfMemory
 
 MIN_RECYCLED_SIZE = 1 << 15
-"""Elements from which the C allocator may return an array's pages to the system (128 KiB)."""
+"""The size, in elements, of the smallest array that a `Recycler` reuses (128 KiB).
+
+From this size on, the C allocator may return a freed array's pages to the operating system.
+"""
 MAX_RECYCLED = 6
-"""Unused arrays of each size that a `Recycler` keeps: Adam's weights and state of two slices."""
+"""The number of unused arrays of each size that a `Recycler` keeps.
+
+Six arrays hold the weights and the Adam state of two slices.
+"""
 
 
 def allocate(size: int) -> Floats:
@@ -41,24 +47,27 @@ def copy_array(values: Floats) -> Floats:
 
 
 def allocate_resident(size: int) -> Floats:
-    """Like `allocate`, but take the page faults now. They cost several times as much as a copy."""
+    """Return a zeroed array like `allocate`, whose pages have all been touched.
+
+    Page faults cost several times as much as a copy, so this function takes them in advance.
+    """
     array = allocate(size)
     array.fill(0)
     return array
 
 
 class Recycler:
-    """Copies arrays into the memory of earlier copies that nothing refers to any more.
+    """Makes copies of arrays, reusing the memory of earlier copies that were garbage collected.
 
-    Writing to new pages takes three times as long, for page faults. Unlike with `BufferPool`, nobody
-    has to know when an array's last reader is done.
+    Writing to newly allocated memory takes three times as long, because of page faults. Unlike the
+    arrays of a `BufferPool`, these arrays need not be released explicitly.
     """
 
     def __init__(self) -> None:
         self._free: dict[int, list[Floats]] = {}
 
     def copy(self, values: Floats) -> Floats:
-        """Return an aligned copy of an array; raises like `copy_array`."""
+        """Return an aligned copy of an array, or raise `OutOfMemory`."""
         if values.size < MIN_RECYCLED_SIZE:
             return copy_array(values)
         free = self._free.setdefault(values.size, [])
@@ -68,7 +77,10 @@ class Recycler:
 
 
 class _Loan:
-    """The base of an array and of all its views; returns their memory when it is collected."""
+    """Owns the memory of a recycled array, and puts it back on the free list when it is collected.
+
+    NumPy keeps this object alive as the ``base`` of the array and of all its views.
+    """
 
     def __init__(self, memory: Floats, free: list[Floats]) -> None:
         self._memory, self._free = memory, free
@@ -83,7 +95,7 @@ class BufferPool:
     """A pool of one table's unused slice buffers, keeping up to ``capacity`` of each size.
 
     Attributes:
-        reserve: Further buffers by size, which replace those that a checkpoint has pinned.
+        reserve: Extra buffers by size, allocated in advance to replace those that a checkpoint pins.
     """
 
     def __init__(self) -> None:
@@ -125,7 +137,7 @@ class BufferPool:
         return copy
 
     def release(self, array: Floats) -> None:
-        """Return an array that is no longer read to the pool."""
+        """Give an array back to the pool. Nothing may read the array afterward."""
         free = self._free.setdefault(array.size, [])
         if len(free) < self.capacity:
             free.append(array)

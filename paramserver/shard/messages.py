@@ -21,13 +21,13 @@ from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, messag
 
 FLOAT32_MAX = 3.4028234663852886e38
 MAX_PULL_BYTES = 32 << 20
-"""The most bytes of keys and weights in one `PullRows` and its reply."""
+"""The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
 
 Name = Annotated[str, Field(max_length=MAX_NAME)]
 SnapshotId = Annotated[str, Field(max_length=400)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
-"""A norm or a sum of squares of float32 values, or a sum of weights."""
+"""A finite, non-negative number, such as a norm, a sum of squares or a sum of microbatch weights."""
 RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_SPARSE_TABLES)]
 """The number of rows of each sparse table, in the order of `TableSpec.sparse_tables`."""
 
@@ -40,7 +40,10 @@ class SliceRef(NamedTuple):
 
 
 class SliceVersion(NamedTuple):
-    """The version of a slice's weights: after ``n`` updates and, in BSP, at the start of ``step``."""
+    """Identifies a version of a slice's weights.
+
+    The weights have had ``n`` updates. In BSP, they are the weights from which ``step`` starts.
+    """
 
     chain_version: int
     n: int
@@ -48,7 +51,10 @@ class SliceVersion(NamedTuple):
 
 
 class PushedSlice(NamedTuple):
-    """A slice that a push targets; ``n`` is the update count of the weights behind the gradient."""
+    """A slice that a push targets.
+
+    ``n`` is the update count of the weights from which the gradient was computed.
+    """
 
     slice: int
     chain_version: int
@@ -56,15 +62,16 @@ class PushedSlice(NamedTuple):
 
 
 class RoundRules(NamedTuple):
-    """Makes a push part of a DiLoCo round; see `paramserver.shard.rounds.state`.
+    """The rules for closing the DiLoCo round that a push joins; see `paramserver.shard.rounds.state`.
 
     Attributes:
         examples: The push's weight in the round's mean.
         workers: The round closes once it has this many pushes.
-        quorum: It also closes ``grace`` seconds after it has this many.
-        grace: Seconds.
-        timeout: In any case it closes this many seconds after its first push.
-        sync: The number of the synchronization. A round of an earlier one closes without this push.
+        quorum: The round also closes ``grace`` seconds after it has this many pushes.
+        grace: Seconds for which a round that has its quorum waits for the other workers.
+        timeout: The round closes at the latest this many seconds after its first push.
+        sync: The number of the workers' synchronization to which the push belongs. If the open round
+            belongs to an earlier synchronization, it closes without this push.
     """
 
     examples: Annotated[int, Field(gt=0, le=1 << 53)]
@@ -76,7 +83,10 @@ class RoundRules(NamedTuple):
 
 
 class Subtree(NamedTuple):
-    """The microbatches ``[start, stop)`` of a `paramserver.client.steps.PartialSum`."""
+    """Describes one partial sum in a `PushSums`, which covers the microbatches ``[start, stop)``.
+
+    See `paramserver.client.steps.PartialSum` for the other fields.
+    """
 
     start: Count
     stop: Count
@@ -95,7 +105,10 @@ class SnapshotVersion(NamedTuple):
 
 @message(65)
 class InitializeReply:
-    """Reply to `Initialize` and `Restore`: how many slices were set; the rest already had weights."""
+    """Reply to `Initialize` and `Restore`: the number of slices that the request initialized.
+
+    The request's other slices already had weights.
+    """
 
     initialized: int
 
@@ -112,9 +125,9 @@ class Initialize(RequestMessage[InitializeReply]):
 class PullReply:
     """Reply to `Pull`: the version of each slice. Body: the weights.
 
-    If the long poll timed out, ``ready`` is False, the body is empty, and the client should retry;
-    ``reason`` then says what the table waits for. In BSP, all steps below ``committed`` are committed
-    on these slices.
+    If the long poll timed out, ``ready`` is False, the body is empty, ``reason`` says what the table
+    is waiting for, and the client should retry. In BSP, all steps below ``committed`` are committed
+    on these slices. The reply to a compressed pull names the worker's new shadows in ``shadows``.
     """
 
     ready: bool
@@ -126,10 +139,11 @@ class PullReply:
 
 @message(66)
 class Pull(RequestMessage[PullReply]):
-    """Request the weights of slices; in BSP, as of the start of ``step``.
+    """Request the weights of slices. In BSP, ``step`` selects the weights at the start of that step.
 
-    With ``uncommitted``, the reply does not wait until the weights of ``step`` are replicated. With the
-    ``shadows`` that a ``worker`` holds, it is compressed; see `paramserver.shard.compression.shadows`.
+    If ``uncommitted`` is True, the reply does not wait until those weights are replicated. If
+    ``shadows`` names the shadow that ``worker`` holds of each slice, the reply is compressed; see
+    `paramserver.shard.compression.shadows`.
     """
 
     table: str
@@ -149,13 +163,16 @@ class PullRowsReply:
 
 @message(77)
 class PullRows(RequestMessage[PullRowsReply]):
-    """Request rows; in BSP, as of the start of ``step`` if that is retained. Body: the ascending keys.
+    """Request rows of sparse tables. Body: the keys for each sparse table, in ascending order.
+
+    In BSP, the rows are read as of the start of ``step``, if the slice still retains that step.
 
     Attributes:
         zeros: True to read a key without a row as zeros, not as its initial value.
         in_step: True if a worker is about to compute a microbatch of ``step``. The rows may then be
-            uncommitted, and a slice at an earlier step replies `StepNotOpen`. A full shard refuses new
-            keys here rather than in the push, so that no slice can close the step.
+            uncommitted, and a slice at an earlier step replies `StepNotOpen`. A full shard refuses
+            new keys in this pull rather than in the push, because by then other slices might have
+            closed the step.
     """
 
     table: str
@@ -195,9 +212,10 @@ class Push(RequestMessage[PushReply]):
             worker resends it with this flag.
         learning_rate: If given, it replaces the scheduled rate for this update, which is the dense
             elements' rate if the table has any.
-        rows: The rows in the body.
-        encoded: True if the gradient is in the table's compression.
-        rules: If given, the gradient joins a round. The reply is then immediate.
+        rows: The number of rows in the body, for each sparse table.
+        encoded: True if the gradient is compressed with the table's codec.
+        rules: If given, the gradient joins a DiLoCo round, and the shard replies without waiting for
+            it.
         poll: True to wait for the round of a push that the shard already has. There is no body.
     """
 
@@ -226,8 +244,9 @@ class PushSumsReply:
         duplicates: The number of slices that already had all of the push.
         held: Seconds between the request's arrival and this reply.
         versions: The versions of the weights in the body.
-        squares: If ``measure`` was set and all slices have the whole step: each one's sum of squares
-            of the summed gradient. None stands for a step so old that every slice has committed it.
+        squares: Each slice's sum of squares of the summed gradient, if ``measure`` was set and all
+            slices have the whole step. An entry is None if the step is so old that every slice has
+            committed it.
     """
 
     closed: bool
@@ -240,17 +259,17 @@ class PushSumsReply:
 
 @message(69)
 class PushSums(RequestMessage[PushSumsReply]):
-    """Push partial sums of a BSP step, and wait for the step. Body: each subtree's sum in turn.
+    """Push partial sums of a BSP step, and wait for the step to close.
 
-    Each subtree's rows follow all the dense sums.
+    The body holds the dense sum of each subtree, followed by the rows of each subtree.
 
     Attributes:
         microbatches: The number of microbatches in the step.
         subtrees: Disjoint subtrees in ascending order; see `paramserver.config.spec.reduction`. Empty
             to keep waiting after a long poll timed out.
         wait: The longest long poll that the client accepts.
-        early: True to reply once the step is applied, which is no acknowledgment; otherwise, once it
-            is committed.
+        early: True to reply as soon as the step is applied, although a failover may still undo it.
+            Otherwise the reply waits until the step is committed.
         return_weights: True if the reply should carry the next step's weights, which saves a pull.
         measure: With global-norm clipping, True to reply as soon as the slices' squares are known,
             unless the request covers the whole table, so that the shard knows the norm itself.
@@ -258,8 +277,9 @@ class PushSums(RequestMessage[PushSumsReply]):
         learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
         groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
             at least the trainable part of ``slices``, and are the same in all pushes of a step.
-        rows_checked: True if the rows were pulled with `PullRows.in_step`, so a full shard takes them.
-        encoded: True if the dense sums are in the table's compression.
+        rows_checked: True if the rows were pulled with `PullRows.in_step`, which checked that they
+            fit. The shard then accepts them even if it is full.
+        encoded: True if the dense sums are compressed with the table's codec.
     """
 
     lends_body = True
@@ -293,7 +313,8 @@ class EvictReply:
 class Evict(RequestMessage[EvictReply]):
     """Permanently reject a worker incarnation's pushes to one table. Sent by the scheduler.
 
-    The request is rejected unless the shard serves ``slices``, so none can escape it by moving.
+    The request fails unless the shard is the primary of all ``slices``. The scheduler then retries,
+    so a slice that has just moved cannot miss the eviction.
     """
 
     table: str
@@ -317,8 +338,9 @@ class ReadSnapshotReply:
 class ReadSnapshot(RequestMessage[ReadSnapshotReply]):
     """Request a consistent snapshot of the weights and optimizer state of slices.
 
-    In BSP it is taken at the start of ``step``, which must not have passed; otherwise immediately.
-    With ``snapshot``, the rows are pinned under that name; see `paramserver.shard.rows.snapshots`.
+    If ``step`` is given, the snapshot is taken at the start of that BSP step, which must not have
+    passed. Otherwise it is taken immediately. If ``snapshot`` is given, the slices' rows are pinned
+    under that name; see `paramserver.shard.rows.snapshots`.
     """
 
     table: str
@@ -342,7 +364,11 @@ class Restore(RequestMessage[InitializeReply]):
 
 @message(226)
 class CheckpointStatus:
-    """Reply to `CheckpointTable`: whether the checkpoint is durable, or else how to keep waiting."""
+    """Reply to `CheckpointTable`: ``done`` is True once the checkpoint is durable.
+
+    Until then, the client repeats its request with ``ticket`` to keep waiting for the same
+    checkpoint.
+    """
 
     done: bool
     ticket: tuple[int, int]
@@ -355,7 +381,7 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
     Attributes:
         wait: The longest long poll that the client accepts.
         ticket: From the previous reply, to keep waiting for the same checkpoint.
-        leaving: A replica that is shutting down, if the checkpoint is the table's last.
+        leaving: The replica that is shutting down, if it requests a last checkpoint before it exits.
     """
 
     table: str
@@ -377,7 +403,7 @@ class SlicesLeft:
 
 @message(237)
 class CountUnloaded(RequestMessage[SlicesLeft]):
-    """Ask a primary how far it has restored its slices of a table."""
+    """Ask a primary how many of these slices it still has to load from a checkpoint."""
 
     table: str
     slices: list[SliceRef]

@@ -1,7 +1,8 @@
 """Pinned snapshots of slices, and the choice of the versions that form a table's checkpoint. No I/O.
 
-A snapshot is a set of named arrays of any type and size, and any rows. `pin_snapshot` and
-`load_snapshot` are all that `paramserver.checkpoint.tables` knows about the arrays.
+A slice's snapshot consists of named arrays, and of its rows if the table has sparse tables.
+`paramserver.checkpoint.tables` stores the arrays without interpreting them. Only this module knows
+that they are the weights and the optimizer state.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
 
 MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
-"""How many versions of its slices a shard keeps until one is chosen: as many as fit in the bytes."""
+"""Limits on the versions of each slice that a shard pins until a checkpoint chooses its version.
+
+The shard pins as many versions as fit in ``VERSIONS_BYTES``, but at least ``MIN_VERSIONS`` and at
+most ``MAX_VERSIONS``.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +62,9 @@ def pin_snapshot(slice_: Slice) -> SliceSnapshot:
 def load_snapshot(
     table: ShardTable, slice_: Slice, snapshot: SliceSnapshot, rows: RowPartition | None = None
 ) -> None:
-    """Initialize a slice from a snapshot and the ``rows`` that were loaded for it, and replicate it.
+    """Initialize a slice from a snapshot, and replicate the result to the slice's backups.
+
+    ``rows`` are the slice's rows from the same checkpoint, if the table has sparse tables.
 
     Raises:
         BadCheckpoint: The tensors do not match the slice.
@@ -85,11 +92,21 @@ def _tensor_names(states: int) -> list[str]:
 
 
 class PinWork(Work):
-    """Pins one version of each slice for a checkpoint, while updates go on.
+    """Work that pins one version of each slice for a checkpoint, while updates continue.
 
-    Shards hear of a checkpoint at different moments, so they do not know yet which update count all
-    of them can provide. Each keeps the current version of its slices and the next few, until
-    `choose` names the count.
+    A checkpoint is consistent if all slices have the same update count. In BSP, they are then at the
+    start of the same step. Slices from different steps would restore a model that never existed, at
+    no step from which training could continue. In ASP, equal counts need not mean the same pushes,
+    but every slice has each push that was acknowledged before the checkpoint was requested.
+
+    The primaries hear of a checkpoint at different moments, so they do not know yet which count all
+    of them can provide. Each pins the current version of its slices and the next few, and reports the
+    counts in ``first``. The highest reported count is then passed to `choose`. No lower count would
+    do, because the slice that reported the highest has not pinned its earlier versions.
+
+    For example, shard A pins slice 0 at update 100, and shard B pins slice 1 at update 102, so the
+    checkpoint is taken at 102. If A has meanwhile pinned 101, 102 and 103, it keeps 102 and releases
+    the others. If A is still at 101, it pins 102 when that update is published. No push has to wait.
 
     Args:
         table: The table.
@@ -119,7 +136,7 @@ class PinWork(Work):
         return Job(())
 
     def finish(self, job: Job) -> None:
-        """Pin the current versions, and start following the slices."""
+        """Pin the current version of each slice, and subscribe to the slices' later updates."""
         if self._stopped:
             return
         snapshots = [pin_snapshot(slice_) for slice_ in self.slices]
@@ -143,9 +160,10 @@ class PinWork(Work):
         self._on_change()
 
     def choose(self, updates: int) -> None:
-        """Keep only each slice's version that is closest to ``updates`` without exceeding it.
+        """Keep only the newest pinned version of each slice whose count is at most ``updates``.
 
-        A slice that is behind goes on replacing its version. One that was ahead keeps its first.
+        A slice that has not reached this count keeps replacing its pinned version as updates arrive.
+        A slice whose first pinned version was already beyond the count keeps that version.
         """
         self._target = updates
         for kept in self._kept.values():
@@ -156,18 +174,18 @@ class PinWork(Work):
 
     @property
     def behind(self) -> list[Slice]:
-        """The slices whose kept version is below the chosen count."""
+        """The slices whose pinned version has fewer updates than the count passed to `choose`."""
         assert self._target is not None
         return [s for s in self.slices if self._kept[s.index][0].updates < self._target]
 
     @property
     def is_settled(self) -> bool:
-        """True once every slice has reached the chosen count, or has passed it."""
+        """True once every slice has reached or passed the update count passed to `choose`."""
         assert self._target is not None
         return all(slice_.n >= self._target for slice_ in self.behind)
 
     def stop(self) -> None:
-        """Stop following the slices; the pinned versions stay."""
+        """Stop pinning new versions of the slices. The versions that are pinned stay pinned."""
         self._stopped = True
         for slice_ in self.slices:
             if slice_.on_publish == self._follow:
@@ -179,7 +197,7 @@ class PinWork(Work):
         return snapshot
 
     def release(self) -> None:
-        """Stop, and unpin all versions that were not taken."""
+        """Call `stop`, and unpin all versions that `take` has not handed over."""
         self.stop()
         while self._kept:
             for snapshot in self._kept.popitem()[1]:
@@ -187,7 +205,10 @@ class PinWork(Work):
 
 
 class PinAtWork(PinWork):
-    """A `PinWork` whose count is known ahead. It pins each slice once it has ``updates`` or more."""
+    """A `PinWork` for a checkpoint whose update count is known in advance.
+
+    It pins each slice as soon as the slice has had at least ``updates`` updates.
+    """
 
     def __init__(
         self,
@@ -200,7 +221,7 @@ class PinAtWork(PinWork):
         self._target = updates
 
     def finish(self, job: Job) -> None:
-        """Pin the slices that have reached the count, and start following the others."""
+        """Pin the slices that have reached the count, and subscribe to the updates of the others."""
         if self._stopped:
             return
         self.first = [slice_.n for slice_ in self.slices]
@@ -222,6 +243,6 @@ class PinAtWork(PinWork):
 
     @property
     def updates(self) -> list[int]:
-        """The update count of each slice's pinned version, or else of its newest."""
+        """The update count of each slice's pinned version, or its current count if none is pinned."""
         kept = self._kept
         return [kept[s.index][0].updates if s.index in kept else s.n for s in self.slices]

@@ -1,4 +1,4 @@
-"""When a shard may reply to a request, and what it replies."""
+"""The conditions for which a shard's replies wait, and the functions that build those replies."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from paramserver.shard.table import ShardTable
 def has_reached(
     table: ShardTable, slices: Sequence[Slice], step: int, *, uncommitted: bool
 ) -> bool:
-    """Return True if the slices can serve the weights of ``step``, or later ones.
+    """Return True if the slices can serve the weights of ``step``, or of a later step.
+
+    Only committed weights count, unless ``uncommitted`` is True.
 
     Raises:
         Moved: This shard has lost a slice, so the client should ask the new primary.
@@ -57,7 +59,7 @@ def committed_step(slices: Sequence[Slice]) -> int:
 
 
 def why_unreadable(table: ShardTable, slices: Sequence[Slice], step: int | None) -> str:
-    """Say why a pull has timed out, as a predicate whose subject is the table."""
+    """Explain why a pull has timed out, in words that complete the sentence "The table ..."."""
     if any(slice_.current is None for slice_ in slices):
         if table.restoring:
             return "is still being restored from its checkpoint"
@@ -84,7 +86,11 @@ def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) 
 def pin_weights(
     slices: Sequence[Slice], step: int | None, *, uncommitted: bool
 ) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
-    """Pin the slices' weights; return their versions, their buffers and an unpin callback."""
+    """Pin the slices' weights for a reply, and return their versions, buffers and an unpin function.
+
+    The transport sends the buffers without copying them, so pass the unpin function as the response's
+    ``on_sent``. Otherwise a later update could reuse a buffer that is still being sent.
+    """
     pinned = [(slice_, slice_.pin(step, uncommitted=uncommitted)) for slice_ in slices]
 
     def unpin() -> None:

@@ -84,7 +84,10 @@ MAX_INLINE_NORM_SIZE = 1 << 20
 
 AnyRequest = Request[object]
 Responder = Callable[[bool], HandlerResult]
-"""Builds a response, given whether the awaited condition was met before the long poll timed out."""
+"""A function that builds a response after a long poll.
+
+Its argument is True if the awaited condition was met, and False if the long poll timed out.
+"""
 
 
 class Shard:
@@ -278,7 +281,13 @@ class Shard:
         *,
         uncommitted: bool,
     ) -> HandlerResult:
-        """Call ``read`` once the slices may serve a pull, or with False after the long poll."""
+        """Wait until the slices may serve a pull, and then call ``read(True)``.
+
+        If the long poll times out first, ``read(False)`` is called. A pull without a ``step`` needs a
+        read lease, which is checked just before the reply is built, because it may expire during the
+        wait. A pull that names its BSP step needs no lease, because a step's weights are the same on
+        every replica.
+        """
         if step is not None:
             table.require_steps()
         replication = table.replication if step is None else None
@@ -299,10 +308,11 @@ class Shard:
         slices: Sequence[Slice],
         read: Responder,
     ) -> Response:
-        """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too.
+        """Reply to a pull once all slices hold a read lease. A stopped table serves pulls too.
 
-        Only the replication of earlier changes extends the wait. A batch that takes longer than a
-        lease cannot renew it, so later pushes could otherwise keep the pull waiting forever.
+        Progress in replication extends the wait only until the changes from before the pull are
+        committed. A batch that takes longer than the lease's duration cannot renew the lease, so a
+        stream of later pushes could otherwise keep the pull waiting forever.
         """
         leased = partial(replication.has_read_lease, slices)
         committed = replication.commit_condition(slices)
@@ -328,7 +338,7 @@ class Shard:
         counts: Sequence[Sequence[int]],
         decoded: Floats | None,
     ) -> tuple[Floats, list[list[Rows]]]:
-        """Return the dense part of a push, and the rows of each of its gradients by slice."""
+        """Split a push's body into its dense values and, for each gradient, the rows of each slice."""
         body, encoded = request.body, decoded is not None
         has_rows = bool(table.spec.rows) or any(counts)
         if not has_rows and not encoded:
@@ -396,7 +406,11 @@ class Shard:
         rules: RoundRules,
         decoded: Floats | None,
     ) -> HandlerResult:
-        """Add a push to its slices' rounds, or wait for them. Polls are what closes a round in time."""
+        """Add a DiLoCo push to its slices' open rounds or, if it is a poll, wait for these rounds.
+
+        The shard keeps no timer for a round. A round whose time is up is closed by the next push or
+        poll.
+        """
         message, now = request.message, asyncio.get_running_loop().time()
         require_rounds(table)
         require_writable(table, slices)
@@ -503,7 +517,19 @@ class Shard:
         norm: float,
         arrived: float,
     ) -> HandlerResult:
-        """Accept partial sums, and reply once their step has closed."""
+        """Accept the partial sums of a BSP step, and reply once the step has closed.
+
+        A run's worker may ask for an *early reply*, which is sent when the step is applied but not
+        yet committed. The worker then computes the next step while this step is replicated. An early
+        reply is not an acknowledgment, because a failover can still undo the step. So every reply
+        says which steps are committed, and the worker must be ready to compute all later steps again.
+
+        For example, the early reply for step 6 carries the weights of step 7 and ``committed=6``,
+        which means that steps 0 to 5 are safe. If the primary dies now, its backup is still at step
+        6. It rejects the push for step 7 with `StepNotOpen`, and the worker repeats step 6, with the
+        same result. A worker that will not push step 7 would never get that error, so it does not ask
+        for an early reply in step 6.
+        """
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         if table.update_limit is not None and any(s.step <= message.step for s in slices):
@@ -539,7 +565,8 @@ class Shard:
             )
 
         def ready() -> bool:
-            # The client must hear of every part of the table, to notice one that has lost its sums.
+            # If the request covers only part of the table, the client needs these slices' squares to
+            # compute the norm. It must hear from every primary, to notice one that has lost its sums.
             return is_closed() or (len(slices) < table.spec.slices and is_measured())
 
         def reply(is_ready: bool) -> Response:

@@ -18,11 +18,24 @@ from paramserver.shard.vectors.store import Vectors
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.
 
-When a slice has applied step ``t``, every slice has applied ``t - 1`` and so committed ``t - 2``. A
-failover can therefore send the workers back to the start of step ``t - 1``, but no further.
+A failover can undo a step on one slice while the other slices keep it. To compute that step again,
+the workers need the weights from which it started, from every slice. If the other slices had
+discarded those weights, the run could only restart from a checkpoint.
+
+Two steps are enough. When a slice has applied step ``t``, some worker had the weights of ``t`` from
+every slice, so every slice has applied ``t - 1``. A slice applies a step only after committing the
+previous one, so every slice has committed ``t - 2``. A failover can therefore send the workers back
+to the start of step ``t - 1``, but no further.
+
+For example, slice X has applied step 7, so its current weights are those of step 8. Slice Y has
+applied step 6, and its primary dies before replicating it. Y's backup is at the start of step 6, so
+the workers pull step 6 again. X can serve that pull, because it retains the weights of steps 7 and 6.
 """
 DEMOTED = -1
-"""The chain version of a slice that its former primary keeps, without serving it, in a handoff."""
+"""The chain version that marks a slice which its former primary keeps during a handoff.
+
+No request has this version, so the slice is not served.
+"""
 
 
 class Weights:
@@ -58,8 +71,8 @@ class SliceCopy:
         arrays: The weights, followed by the optimizer state.
         n: The number of updates applied.
         done: True once the arrays are filled.
-        wants_rows: True if the slice's rows are to be pinned then.
-        rows: Their snapshot, until somebody takes it over.
+        wants_rows: True if the slice's rows are to be pinned when the arrays are filled.
+        rows: The pinned rows, until `RowSnapshotService` takes ownership of them.
     """
 
     step: int
@@ -72,18 +85,21 @@ class SliceCopy:
 
 @dataclass(slots=True)
 class Round:
-    """The pushes that a slice has collected for its next outer step; see `paramserver.shard.rounds`.
+    """The DiLoCo pushes that a slice has collected for its next outer step.
+
+    See `paramserver.shard.rounds.state`.
 
     Attributes:
-        total: Their sum, each multiplied by its examples.
-        opened_at: When the first arrived, in seconds.
-        sync: The synchronization of the first.
-        quorum_at: When they became a quorum.
-        workers: The number of workers that it waits for.
-        version: The newest update count that one of them was computed from.
-        examples: Their examples.
-        pushes: Their IDs.
-        encoded: The examples and payload of each, while the backups can use these instead of ``total``.
+        total: The sum of the pushes, each multiplied by its number of examples.
+        opened_at: The time at which the first push arrived, in seconds.
+        sync: The number of the synchronization to which the first push belongs.
+        quorum_at: The time at which the round reached its quorum of pushes.
+        workers: The number of workers that the round waits for.
+        version: The highest update count of the weights from which any of the pushes was computed.
+        examples: The total number of examples in the pushes.
+        pushes: The IDs of the pushes.
+        encoded: The example count and compressed payload of each push. It is empty if the backups are
+            not going to be sent the individual pushes.
     """
 
     total: Floats
@@ -99,7 +115,7 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class AppliedRound:
-    """The round that produced a replica's newest weights, as its successor receives it."""
+    """The DiLoCo round that produced a replica's newest weights, in the form sent to its successor."""
 
     update: RoundUpdate
     payload: Sequence[Floats]
@@ -128,7 +144,8 @@ class Slice:
         vectors: The solver vectors.
         rows: The slice's part of the sparse tables, if any. It is updated just before `publish`.
         round: In DiLoCo, the open round, if any.
-        applied_round: The round behind ``current``, until the successor has it.
+        applied_round: The DiLoCo round that produced ``current``. It is kept until the successor has
+            it.
         past_rounds: The examples of the latest rounds that this primary applied, newest first.
         shadows: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
@@ -185,7 +202,7 @@ class Slice:
 
     @property
     def closed_steps(self) -> int:
-        """The number of BSP steps that are applied, or queued to be."""
+        """The number of BSP steps that the slice has applied, or has queued for the applier."""
         return max(self.step + self.sums.closing, self.vectors.closed_steps)
 
     @property
@@ -194,7 +211,10 @@ class Slice:
         return self.committed is self.current
 
     def square_of(self, step: int) -> float | None:
-        """Return the sum of squares of a step's gradient; None if not known yet, or any more."""
+        """Return the sum of squares of a step's gradient, for global-norm clipping.
+
+        The result is None if the sum is not computed yet, or if the step is no longer retained.
+        """
         if step >= self.step:
             return self.sums.square if step == self.step else None
         age = self.step - 1 - step
@@ -273,11 +293,15 @@ class Slice:
             self.rows.trim(max(uncommitted, retained, len(self._previous)), unacknowledged)
 
     def free_oldest(self) -> None:
-        """Free the weights that the next step's will displace, once the open step has a push.
+        """Free the oldest retained weights. Call this only once the open step has received a push.
 
-        Its worker had this step's weights from every slice, so all have applied the previous step.
-        Until then, a worker may have died after pushing to only some slices, and its replacement
-        needs the same weights. The step's sums can use the freed memory.
+        The worker that sent the push had this step's weights from every slice. So every slice has
+        applied the previous step, and no failover can go back further than the start of that step.
+        For example, the first push for step 8 frees the weights of step 6, whose memory can then hold
+        the sums.
+
+        Before such a push, the oldest weights may still be needed. A worker may have died after
+        pushing to only some slices, and its replacement must start from the same weights.
         """
         while len(self._previous) >= self.retained_steps:
             if self._previous[-1] is self.committed:  # a client may push without waiting for it
@@ -285,7 +309,7 @@ class Slice:
             self._retire(self._previous.pop())
 
     def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:
-        """Pin and return the `version` of a step."""
+        """Return the weights that `version` selects, and keep them from being reused until `unpin`."""
         version = self.version(step, uncommitted=uncommitted)
         version.pins += 1
         return version
@@ -302,7 +326,11 @@ class Slice:
         return version
 
     def pin_newest(self, *, previous: int) -> list[Weights]:
-        """Pin and return the current weights, committed or not, then up to ``previous`` older ones."""
+        """Pin and return the current weights and those of up to ``previous`` earlier BSP steps.
+
+        The list is ordered newest first. The current weights are included even if they are not
+        committed.
+        """
         pinned = [self.weights, *self._previous[:previous]]
         for version in pinned:
             version.pins += 1
@@ -347,7 +375,10 @@ class Slice:
     # Snapshots
 
     def request_snapshot(self, snapshot: SliceCopy) -> None:
-        """Request a snapshot from the update that starts its step, replacing any earlier request."""
+        """Arrange for ``snapshot`` to be filled when the slice reaches the snapshot's BSP step.
+
+        This replaces any earlier request.
+        """
         self._snapshot_request = snapshot
 
     def cancel_snapshot(self, snapshot: SliceCopy) -> None:
@@ -359,7 +390,7 @@ class Slice:
             snapshot.rows.release()
 
     def complete_snapshot(self, snapshot: SliceCopy) -> None:
-        """Note that ``snapshot`` has the arrays of the current version, and pin the rows."""
+        """Mark ``snapshot`` as filled with the current version, and pin the rows if it wants them."""
         snapshot.n, snapshot.done = self.n, True
         if snapshot.wants_rows and self.rows is not None:
             snapshot.rows = self.rows.pin()

@@ -18,14 +18,21 @@ from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
 
 RESTORE_MARGIN = 0.1
-"""The fraction by which a restore may exceed ``cluster.shard_memory``, as a full shard does."""
+"""The fraction by which the rows of a restored table may exceed ``cluster.shard_memory``.
+
+A full shard can be slightly over its limit, and its checkpoint must still be restorable.
+"""
 
 
 class SnapshotWork(Work):
-    """Snapshots the weights and optimizer state of slices: at the start of a BSP step, or now.
+    """Work that copies the weights and optimizer state of slices for a checkpoint.
 
-    Slices that have not reached the step are snapshotted by the update that starts it. With ``rows``,
-    their rows are pinned at the same moment.
+    If ``step`` is None, the slices are copied now. Otherwise each is copied at the start of that BSP
+    step, so the copies form a consistent snapshot even if the slices reach the step at different
+    times. For example, if step 10 is requested, a slice at step 10 is copied now, a slice at step 9
+    is copied by the job that applies step 9, and a slice at step 11 makes the request fail.
+
+    If ``rows`` is True, each slice's rows are pinned at the moment at which it is copied.
     """
 
     def __init__(
@@ -81,10 +88,11 @@ class SnapshotWork(Work):
 
 
 def require_room(table: ShardTable, partition: RowPartition, size: int) -> None:
-    """Raise `ShardFull` unless ``size`` more bytes can be restored to the rows of a slice.
+    """Raise `ShardFull` unless the shard has room to restore ``size`` more bytes of a slice's rows.
 
-    Backups take whatever their primary has. So the shard also needs room for its other replicas of
-    the table, which have about as many rows as this slice, and may arrive later.
+    A backup cannot refuse rows that its primary has. So the shard also needs room for its other
+    replicas of the table, which will have about as many rows as this slice, and may receive them
+    later.
     """
     memory = table.memory
     memory.require_room(table.name, size, margin=RESTORE_MARGIN)
@@ -115,7 +123,10 @@ def load_rows(
 
 
 def require_rows(slices: Sequence[Slice], counts: Sequence[int]) -> None:
-    """Raise `NotReady` unless each uninitialized slice has loaded its count of records."""
+    """Raise `NotReady` unless each uninitialized slice has received all its rows.
+
+    ``counts`` has the number of records that were sent to each slice.
+    """
     for slice_, count in zip(slices, counts or [0] * len(slices), strict=True):
         loaded = sum(map(len, slice_.rows.stores)) if slice_.rows is not None else 0
         if slice_.current is None and loaded != count:
@@ -169,5 +180,5 @@ def restore(
 
 
 def initialize(table: ShardTable, slices: Sequence[Slice], weights: Floats) -> int:
-    """Set the initial weights of uninitialized slices. Returns and raises like `restore`."""
+    """Set the initial weights of the slices that have none; see `restore` for the result and errors."""
     return restore(table, slices, weights[np.newaxis], [(0, 0)] * len(slices))

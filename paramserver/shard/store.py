@@ -13,7 +13,10 @@ from paramserver.shard.table import ShardTable
 
 
 class SliceStore:
-    """One shard's tables, by name in ``tables``, and the ``memory`` of their rows."""
+    """The tables of which one shard serves slices.
+
+    ``tables`` holds them by name, and ``memory`` accounts for the memory of their rows.
+    """
 
     def __init__(self, memory: RowMemory | None = None) -> None:
         self.memory = memory or RowMemory()
@@ -58,6 +61,11 @@ class SliceStore:
 
     def find(self, table: ShardTable, requested: Sequence[SliceRef | PushedSlice]) -> list[Slice]:
         """Return the slices that a request lists, checking their chain versions.
+
+        A request is served only if its sender and this shard agree on each chain version. So a
+        primary that knows it was deposed accepts nothing, and a client with an outdated map is told
+        to fetch a newer one. A primary that does not know it yet is fenced by its backups; see
+        `paramserver.shard.replication.replicated_table.ReplicatedTable.receive`.
 
         Raises:
             BadMessage: The list is empty or contains a slice twice.

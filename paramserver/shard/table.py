@@ -34,7 +34,7 @@ class TableReplication(Protocol):
     transferred: int
     """Running count of the bytes that slow replication transfers have moved."""
     has_backups: bool
-    """False for a table with one replica, which is replicated only to move its slices."""
+    """True if the table has more than one replica. Otherwise replication only serves to move slices."""
 
     def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
         """Append a change to the slices' replication logs; ``entry`` is None for a BSP step."""
@@ -46,7 +46,7 @@ class TableReplication(Protocol):
         """
 
     def confirm_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
-        """Like `commit_condition`, but also prove that this peer is still the slices' primary."""
+        """Like `commit_condition`, but also wait for proof that this peer is still the primary."""
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
         """Return True if all slices hold a read lease, so this primary may serve pulls."""
@@ -87,11 +87,11 @@ class ShardTable:
         self.buffers = BufferPool()
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
-        """Replicates the slices to backups and joining replicas; None without a replicator."""
+        """The object that replicates the slices, or None if the shard runs without a replicator."""
         self.in_transition = False
-        """True while a replica of any slice of the table catches up, so a handoff may follow."""
+        """True while a replica of any of the table's slices is catching up, so a handoff may follow."""
         self.replicas_here = 1
-        """The number of its slices of which this shard is the primary or a backup."""
+        """The number of the table's slices of which this shard is the primary or a backup."""
         self.staleness = Histogram()
         self.applied = 0
         self.duplicates = 0
@@ -117,10 +117,11 @@ class ShardTable:
 
     @property
     def serves_uncommitted(self) -> bool:
-        """True if BSP workers may get weights before their commit.
+        """True if BSP workers may be given weights that are not committed yet, as in an early reply.
 
-        That needs a second retained version. Near a handoff, it would also make the workers
-        recompute the step that the new primary lacks.
+        This requires two retained steps, which a table with one replica does not keep. It is also
+        turned off while a handoff may follow, because the workers would have to recompute the step
+        that the new primary lacks.
         """
         has_backups = self.replication is None or self.replication.has_backups
         return self.has_steps and has_backups and not self.in_transition
@@ -200,7 +201,10 @@ class ShardTable:
         return len(self.slices) == len(self.bounds) - 1
 
     def quarantine(self, error: Exception | None) -> ParamserverError:
-        """Stop the table, which ``error`` may have left partially updated; return what to report."""
+        """Make the table read-only, because ``error`` may have left it partially updated.
+
+        Returns the `Quarantined` error to report to the client.
+        """
         log.error("table %r is quarantined and accepts no more updates", self.name, exc_info=error)
         self.stopped = Quarantined(
             f"table {self.name!r} is quarantined because an update raised {type(error).__name__}: "
@@ -215,7 +219,10 @@ class ShardTable:
             raise self.stopped.copy()
 
     def raise_if_paused(self, updates: int) -> None:
-        """Raise `NotReady` if a push that follows this many updates would miss the last checkpoint."""
+        """Raise `NotReady` if a shutdown forbids pushes to a slice that has had ``updates`` updates.
+
+        Such a push would be acknowledged, but would be missing from the table's last checkpoint.
+        """
         if self.update_limit is not None and updates >= self.update_limit:
             raise NotReady(f"table {self.name!r} accepts no pushes: its shards are shutting down")
 
@@ -268,7 +275,10 @@ class Work(ABC):
         self.wakes_waiters = True
 
     def may_overtake(self, earlier: Work) -> bool:
-        """Return True if this work may run before ``earlier``, of its table, if that has not begun."""
+        """Return True if this work may run before ``earlier``, which is queued for the same table.
+
+        The applier asks this only about work that has not started.
+        """
         return False
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""Decodes a shard's pushes and encodes its pulls, large ones on the applier's thread."""
+"""Decodes a shard's pushes and encodes its pulls, using the applier's thread for large arrays."""
 
 from __future__ import annotations
 
@@ -21,9 +21,15 @@ from paramserver.shard.table import ShardTable
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 MAX_DECODED_BYTES = 256 << 20
-"""The most to which a request's sums after the first may expand; top-k expands a thousandfold."""
+"""The maximum decoded size, in bytes, of all the sums in a request except the first.
+
+The frame limit does not bound this size, because top-k data can grow a thousandfold when decoded.
+"""
 SPARE_FRACTION = 0.5
-"""The part of a shard's free memory that shadows may take; checkpoints and rounds need some too."""
+"""The fraction of a shard's free memory that shadows may use.
+
+The rest is left for checkpoints and DiLoCo rounds.
+"""
 
 
 def encoded_size(table: ShardTable, slices: Sequence[Slice]) -> int:
@@ -41,9 +47,10 @@ def after_decoding(
     body: memoryview,
     then: Callable[[Floats], HandlerResult],
 ) -> HandlerResult:
-    """Decode the ``count`` gradients with which a push begins, and pass them to ``then``.
+    """Decode the ``count`` gradients at the start of a push's body, and pass them to ``then``.
 
-    That may be later, so ``then`` must look up the table and the slices again.
+    A large push is decoded on another thread, and the cluster map may change meanwhile. So ``then``
+    must look up the table and its slices again.
 
     Raises:
         BadMessage, NonFinite, OutOfMemory: The push is refused; nothing was changed.
@@ -82,7 +89,10 @@ def pull_reply(
     uncommitted: bool,
     spare: float,
 ) -> HandlerResult:
-    """Build a reply that advances a worker's shadows of the slices; see `SliceShadows.pull`."""
+    """Build the reply to a compressed pull, which updates the worker's shadow of each slice.
+
+    See `SliceShadows.pull` for the contents of the reply.
+    """
     shadows = [slice_.shadows for slice_ in slices if slice_.shadows is not None]
     if len(shadows) != len(message.shadows):
         raise BadMessage(
@@ -110,12 +120,15 @@ def pull_reply(
         unpin()
         done.exception()  # mark as retrieved: it may have no waiter
 
-    if fits_event_loop(table.spec.size):  # by table, so that a slice's shadows stay on one thread
+    # The size of the table decides, not that of the request, so that a slice's shadows are always
+    # used from the same thread.
+    if fits_event_loop(table.spec.size):
         try:
             return reply(REFERENCE)
         finally:
             unpin()
-    # If the request is canceled, the thread still reads the weights, for a shadow that others share.
+    # If the request is canceled, the thread goes on reading the weights to build a shadow that other
+    # workers may share. So the weights stay pinned until the thread is done.
     done = applier.run_codec(reply)
     done.add_done_callback(finish)
     return asyncio.shield(done)

@@ -1,9 +1,12 @@
 """Compressed pulls: the shard's record of the weights that each worker holds. No I/O.
 
-A *shadow* is a worker's copy of a slice. The shard knows it exactly, and sends the encoded difference
-between the weights and the shadow, which both sides add to it. What one difference loses is part of the
-next, so shadows never drift. A shadow is named by a hash of its history. Shadows are not replicated:
-a worker whose shadow a new primary lacks pulls the slice in full.
+A *shadow* is the approximation of a slice's weights that a worker holds. The shard keeps an exact
+copy of it. To answer a pull, the shard encodes the difference between the weights and the shadow, and
+both sides add the decoded difference to the shadow. Whatever the encoding loses remains part of the
+next difference, so the errors do not accumulate.
+
+A shadow's name is a hash of the data from which it was built. Shadows are not replicated. After a
+failover, the new primary does not know the worker's shadow, and the worker pulls the slice in full.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from paramserver_kernels.codec import REFERENCE, CodecRunner
 NO_SHADOW = 0
 MAX_HOLDERS = 4096
 MAX_SHADOWS = 32
-"""The most workers with different shadows of a slice, however much memory there is."""
+"""The maximum number of workers with distinct shadows of a slice, even if there is memory for more."""
 
 
 def _name(content: memoryview, base: int) -> int:
@@ -27,19 +30,28 @@ def _name(content: memoryview, base: int) -> int:
 
 
 class Shadow:
-    """Weights that workers hold: ``base`` plus the decoded ``payload``, or without one, ``base``."""
+    """An approximation of a slice's weights that one or more workers hold.
+
+    Its value is ``base`` plus the decoded ``payload``, or just ``base`` if ``payload`` is None.
+    """
 
     def __init__(self, name: int, base: Floats, payload: Bytes | None = None) -> None:
         self.name = name
         self.base = base
         self.payload = payload
         self.next: tuple[int, Shadow] | None = None
-        """The shadow that last followed this one, with the update count of the weights behind it."""
+        """The update count of the weights last pulled from this shadow, and the resulting shadow.
+
+        Workers that start from this shadow and pull the same weights share that result.
+        """
         self.holders = 0
 
 
 class SliceShadows:
-    """The shadows of one slice on its primary. For one thread, but any may call `release`."""
+    """The shadows that workers hold of one slice, as the slice's primary tracks them.
+
+    Only `release` is thread-safe. All other methods must be called from the same thread.
+    """
 
     def __init__(self, codec: SliceCodec, index: int) -> None:
         self._codec, self._index = codec, index
@@ -50,7 +62,7 @@ class SliceShadows:
 
     @property
     def nbytes(self) -> int:
-        """The memory of the shadows, which may share their arrays."""
+        """The bytes that the shadows occupy. An array that several shadows share counts once."""
         arrays: dict[int, Floats | Bytes] = {}
         for shadow in (*self._shadows.values(), *(self._newest or ())[1:]):
             for one in (shadow, *(shadow.next or ())[1:]):
@@ -58,7 +70,7 @@ class SliceShadows:
         return sum([array.nbytes for array in arrays.values()])
 
     def knows(self, name: int) -> bool:
-        """Return True if `pull` can start from this shadow."""
+        """Return True if ``name`` is a known shadow or `NO_SHADOW`, so that `pull` accepts it."""
         return name == NO_SHADOW or name in self._shadows
 
     def pull(
@@ -70,18 +82,22 @@ class SliceShadows:
         runner: CodecRunner = REFERENCE,
         spare: float = 0.0,
     ) -> tuple[int, memoryview]:
-        """Advance a worker's shadow, and forget those of the least recent workers if memory is short.
+        """Bring a worker's shadow up to date with the slice's weights.
+
+        If memory is short, the shadows of the workers that pulled least recently are forgotten.
 
         Args:
             worker: The worker.
-            name: The shadow that it holds, or `NO_SHADOW`.
+            name: The name of the shadow that the worker holds, or `NO_SHADOW`.
             weights: The slice's weights.
-            n: Their update count.
+            n: The update count of ``weights``.
             runner: Encodes and decodes.
-            spare: The copies of the slice that the shadows may take beyond `RESERVED_COPIES`.
+            spare: How many copies of the slice the shadows may occupy in addition to
+                `RESERVED_COPIES`.
 
         Returns:
-            The new shadow, and the encoded difference; without an old shadow, the new one in float32.
+            The name of the new shadow, and the body of the reply. The body is the encoded difference,
+            or the whole new shadow in float32 if the worker had no shadow.
 
         Raises:
             ShadowLost: The difference overflows.
@@ -104,13 +120,14 @@ class SliceShadows:
             new = old.next[1]
             assert new.payload is not None
             body = new.payload.data
-            self._hold(worker, old, new)  # the reply may be lost
-        # The padding of a tiny slice's difference may exceed its copy.
+            # Keep the old shadow too: if the reply is lost, the worker asks from it again.
+            self._hold(worker, old, new)
+        # Because of padding, the encoded difference of a tiny slice can be larger than the slice.
         self._trim((RESERVED_COPIES + spare) * max(weights.nbytes, self._codec.sizes[self._index]))
         return new.name, body
 
     def release(self, worker: str) -> None:
-        """Let the next pull forget the shadows that only this worker holds."""
+        """Mark a worker as gone, so that the next pull frees the shadows that only it holds."""
         if worker in self._held:
             self._released.add(worker)
 

@@ -1,6 +1,7 @@
 """Applies a table's codec slice by slice, and keeps a sender's error feedback. No I/O.
 
-Each slice is encoded by itself, so a retry has the same bytes however a failover regroups the slices.
+Each slice is encoded separately. A retry therefore sends the same bytes for a slice, even if a
+failover has changed which slices share a request.
 """
 
 from __future__ import annotations
@@ -27,14 +28,15 @@ MAX_INLINE_SIZE = 1 << 17
 
 
 def fits_event_loop(size: int) -> bool:
-    """Return True if the event loop may encode or decode ``size`` values, with the reference."""
+    """Return True if NumPy can encode or decode ``size`` values fast enough for the event loop."""
     return size <= MAX_INLINE_SIZE
 
 
 class SliceCodec:
-    """The encoding of a table's slices. The ``runner`` of a call affects only its speed.
+    """Encodes and decodes the slices of one table.
 
-    Non-trainable state stays float32: an error there could make a running variance negative.
+    The ``runner`` argument of the methods affects only their speed, never their result. Non-trainable
+    state is sent as plain float32, because a rounding error could make a running variance negative.
 
     Attributes:
         bounds: See `TableSpec.bounds`.
@@ -68,9 +70,10 @@ class SliceCodec:
         Args:
             index: The slice.
             values: float32 [slice size].
-            runner: Does the work.
-            base: If given, the difference from it is encoded, for `advance`.
-            residual: If given, it is added to the values, and receives what the encoding loses.
+            runner: Runs the codec, with NumPy or on a device.
+            base: If given, ``values - base`` is encoded. `advance` decodes such a payload.
+            residual: If given, it is added to the values first, and is then overwritten with the
+                error of the encoding.
             out: If given, it receives the payload.
 
         Raises:
@@ -91,7 +94,7 @@ class SliceCodec:
     def decode(
         self, indices: Sequence[int], payloads: Bytes, runner: CodecRunner = REFERENCE
     ) -> Floats:
-        """Return the concatenated values of slices, from their concatenated payloads.
+        """Decode the concatenated payloads of the given slices into their concatenated values.
 
         Raises:
             BadMessage: The size is wrong, or a payload is malformed.
@@ -109,7 +112,10 @@ class SliceCodec:
     def advance(
         self, index: int, base: Floats, payload: Bytes, runner: CodecRunner = REFERENCE
     ) -> Floats:
-        """Return a new array with ``base`` plus an encoded difference; raises like `decode`."""
+        """Return a new array that holds ``base`` plus the difference encoded in ``payload``.
+
+        It raises the same errors as `decode`.
+        """
         out = aligned(len(base))
         self._decode(index, payload, out, runner, base[: self._lossy[index]])
         return out
@@ -136,7 +142,11 @@ def _copy_finite(state: Floats, out: Floats) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """A gradient as it is sent: the ``payloads`` of slices, and the span of each, by index."""
+    """A compressed gradient, ready to be sent.
+
+    ``payloads`` holds the concatenated payloads of the slices, and ``spans`` maps each slice's index
+    to its position in ``payloads``.
+    """
 
     payloads: Bytes
     spans: dict[int, slice]
@@ -147,7 +157,10 @@ class Encoded:
 
 
 class ErrorFeedback:
-    """Encodes a worker's gradients, adding to each what the earlier ones lost (Seide et al. 2014)."""
+    """Encodes a worker's gradients with error feedback (Seide et al. 2014).
+
+    The error of each encoding is kept as a *residual*, and is added to the next gradient.
+    """
 
     def __init__(self, codec: SliceCodec, runner: CodecRunner = REFERENCE) -> None:
         self._codec, self._runner = codec, runner
@@ -155,7 +168,10 @@ class ErrorFeedback:
 
     @contextmanager
     def withholding(self, ranges: Iterable[tuple[int, int]]) -> Iterator[None]:
-        """Keep the residual of element ranges out of `encode`, because the shards may skip them."""
+        """Within this context, `encode` does not add the residual of the given element ranges.
+
+        The shards may skip the update of these elements, which would lose their residual.
+        """
         kept = [(self._residual[a:b], self._residual[a:b].copy()) for a, b in ranges]
         for residual, _ in kept:
             residual.fill(0)
@@ -166,7 +182,7 @@ class ErrorFeedback:
                 residual += values
 
     def encode(self, values: Floats, indices: Iterable[int] | None = None) -> Encoded:
-        """Encode slices of ``values``, float32 [size]; by default all.
+        """Encode the slices ``indices`` of ``values``, float32 [size], or all slices by default.
 
         Raises:
             NonFinite: The values, with the residual, contain NaN or infinity. The residual is

@@ -1,1 +1,11 @@
-"""Updates of dense weights: BSP steps, and the pushes of SSP and ASP."""
+"""Updates of a table's dense weights: the steps of BSP, and the pushes of SSP and ASP.
+
+These modules plan updates and publish their results. `paramserver.shard.jobs` does the arithmetic,
+and `paramserver.shard.service` handles the requests. Start reading at `steps` for BSP, or at `pushes`
+for SSP and ASP.
+
+    steps        accepts the partial sums of a BSP step, and applies the step
+    sums         holds a slice's partial sums, and adds them in a fixed order
+    pushes       applies an SSP or ASP push exactly once
+    update_ops   turns a gradient into optimizer operations, for all consistency models
+"""

@@ -28,11 +28,14 @@ from paramserver_kernels.optimizer import OptimizerRunner, Update
 def apply_directly(
     table: ShardTable, message: Push, slice_: Slice, gradient: Floats, runner: OptimizerRunner
 ) -> int | None:
-    """Apply an ordinary push to one slice in a single call; planning a job would take longer.
+    """Apply a simple push to one slice at once, without the applier's queue.
+
+    This is the fast path for small tables, where planning a job would take longer than the update.
 
     Returns:
-        The push's staleness, or None if nothing was changed and `SequencedPush` must handle it: a
-        retry, an update that fails or restarts the optimizer, or a table with frozen weights or rows.
+        The push's staleness, or None if nothing was changed and `SequencedPush` must handle the push.
+        That is the case for a retry, for an update that fails or resets the optimizer state, and for
+        a table with non-trainable state, training phases or sparse tables.
 
     Raises:
         Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
@@ -77,7 +80,7 @@ def apply_directly(
 
 
 class SequencedPush(Work):
-    """A push to several slices of a table, applied atomically to those that have not seen it.
+    """Work that applies an SSP or ASP push atomically to the slices that do not have it yet.
 
     Attributes:
         new: The slices to which the push is new.

@@ -1,11 +1,12 @@
 """BSP steps: accept the partial sums of a push, add them up, and apply the step. No I/O.
 
 A slice applies its open step once all microbatches have arrived and the previous step is committed.
-So replication overlaps with the workers' next step, but never falls further behind.
+Replication therefore overlaps with the workers' next step, but is never more than one step behind.
 
-Global-norm clipping splits a step into two passes. The first adds the sums and measures each
-slice's sum of squares. The second applies the update once the norm over all slices is known: to the
-shard itself if it has the whole table, otherwise from a client that has collected the squares.
+With global-norm clipping, a step takes two passes. The first pass adds the sums and computes each
+slice's sum of squares. The second pass applies the update, which requires the norm over all slices. A
+shard that is the primary of the whole table computes this norm itself. Otherwise a client collects
+the sums of squares from all primaries, and sends them the norm.
 """
 
 from __future__ import annotations
@@ -48,19 +49,21 @@ def accept_sums(
     body: HeldBody,
     rows: Sequence[Sequence[Rows]] = (),
 ) -> list[Slice]:
-    """Add a push's subtrees to the slices that lack them. A rejected push changes nothing.
+    """Add a push's partial sums to the slices that lack them. A rejected push changes nothing.
 
     Args:
         table: The target table.
         message: The request.
         slices: The target slices.
-        values: For each subtree in turn, the slices' concatenated ranges of its sum.
+        values: The dense sums, one subtree after another. Each consists of the slices' concatenated
+            ranges.
         norm: The Euclidean norm of ``values``.
-        body: The memory of ``values``; each sum that is kept takes a reference.
+        body: The request body that contains ``values``. Each sum that is kept takes a reference to
+            it.
         rows: For each subtree, the sum for each slice's rows, if the table has sparse tables.
 
     Returns:
-        The slices to which some of the push was new.
+        The slices for which at least one of the sums was new.
 
     Raises:
         BadMessage: A subtree or a group is invalid, the number of microbatches or a hyperparameter
@@ -110,7 +113,10 @@ def accept_sums(
 
 
 def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) -> None:
-    """Raise `ShardFull` unless the new rows fit. Once a step is complete, it is too late to refuse."""
+    """Raise `ShardFull` unless the shard has room for the new rows in these gradients.
+
+    The check is made when a push arrives, because a step that is complete can no longer be refused.
+    """
     parts = [(slice_.rows, rows) for slice_, rows in gradients if slice_.rows is not None]
     most = sum(
         len(b.keys) * s.row_bytes for p, rows in parts for b, s in zip(rows, p.stores, strict=False)
@@ -166,7 +172,18 @@ def _groups_of(table: ShardTable, slice_: Slice, message: PushSums) -> Groups:
 def _missing(
     table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span], groups: Groups
 ) -> list[int]:
-    """Return the indices of the subtrees that are new to a slice; raise like `accept_sums`."""
+    """Return the positions in ``spans`` of the subtrees that a slice has not received yet.
+
+    This is also where a worker learns that a failover has undone a step for which it had an early
+    reply. The new primary is then one step behind the worker, so it rejects the worker's next push
+    with `StepNotOpen`. The worker computes again from the last step that it knows to be committed.
+
+    For example, a worker has early replies for step 6 from slices X and Y, and Y's primary dies
+    before it has replicated that step. Y's new primary is still at step 6, and rejects the push for
+    step 7. The worker pushes step 6 again. Y applies it, and X ignores it as a duplicate.
+
+    See `accept_sums` for the other errors.
+    """
     if message.step > slice_.step:
         raise StepNotOpen(
             f"cannot push step {message.step} to slice {slice_.name}, which is at step "
@@ -199,7 +216,7 @@ def _missing(
 
 
 def unblocked_slices(table: ShardTable) -> list[Slice]:
-    """Return the slices whose complete step had to wait, and can be applied now."""
+    """Return the slices that were waiting for a commit or a norm, and can now apply their step."""
     if table.spec.optimizer.clip_norm is not None and table.is_whole:
         norms: dict[int, float | None] = {}
         for slice_ in table.blocked.values():
@@ -212,7 +229,12 @@ def unblocked_slices(table: ShardTable) -> list[Slice]:
 
 
 def _can_apply(table: ShardTable, slice_: Slice) -> bool:
-    """Return True if nothing keeps a slice from applying its complete step."""
+    """Return True if a slice that has all microbatches of its step may apply the step now.
+
+    The previous step must be committed, which limits how far a failover can send the workers back;
+    see `paramserver.shard.slice.RETAINED_STEPS`. With global-norm clipping, the norm must be known
+    too.
+    """
     sums = slice_.sums
     if table.spec.optimizer.clip_norm is not None and None in (sums.square, sums.global_norm):
         return False
@@ -220,10 +242,10 @@ def _can_apply(table: ShardTable, slice_: Slice) -> bool:
 
 
 class StepWork(Work):
-    """Adds up the sums that slices hold, and applies the step of those that are ready.
+    """Work that adds up the slices' partial sums, and applies the step on each slice that is ready.
 
-    A worker does not resend accepted sums, so the work is retried if memory runs out. Call `release`
-    once it has ended.
+    If memory runs out, the work is retried rather than failed, because workers do not resend sums
+    that were accepted. Call `release` once the work has ended.
     """
 
     retry_on_oom = True
@@ -314,7 +336,7 @@ class StepWork(Work):
         return Job(ops)
 
     def _clipping_ops(self, slice_: Slice) -> list[Op]:
-        """Return the operations that clip the values of a step's sum, and measure it."""
+        """Return the operations that clip a step's summed gradient by value and sum its squares."""
         optimizer, total = self.table.spec.optimizer, slice_.sums.borrow_total(self._inputs)
         ops: list[Op] = []
         for start, stop in self.table.trainable_ranges(slice_):

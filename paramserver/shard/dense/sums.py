@@ -2,6 +2,13 @@
 
 Sums are added in the order of the tree in `paramserver.config.spec.reduction`, so the total does not
 depend on how the microbatches were grouped into pushes, or on the order in which those arrived.
+
+This order is what makes BSP reproducible, because floating-point addition is not associative. For
+example, let four microbatches have the float32 gradients 1e8, 1, -1e8 and 1. Added from left to
+right, they give 1. The tree computes (1e8 + 1) + (-1e8 + 1), which gives 0. Suppose that worker A
+sends the sums of microbatches 0-1 and of 2, and worker B sends that of 3. The slice does not add 2 to
+0-1, although both are there. It waits for 3, adds 2 + 3, and only then adds the two halves. A single
+worker would have done the same additions, so the total is 0 in both cases.
 """
 
 from __future__ import annotations
@@ -22,9 +29,11 @@ from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import BufferPool
 
 MAX_HELD_BYTES = 32 * 1024 * 1024
-"""Bytes of request bodies in which a shard may leave sums while they wait for other pushes.
+"""The maximum bytes of request bodies that a shard keeps for sums that wait for other pushes.
 
-It must not exceed `paramserver.rpc.receive_budget.MAX_READ_AHEAD`, or those could not arrive.
+Beyond this limit, waiting sums are copied out of their requests. It must not exceed
+`paramserver.rpc.receive_budget.MAX_READ_AHEAD`, or a connection could stop reading before the missing
+pushes have arrived.
 """
 
 
@@ -42,7 +51,10 @@ class HeldBodies:
 
 
 class HeldBody:
-    """A reference count on a request body of ``size`` bytes; its creator has the first reference."""
+    """Counts the references to a request body, and calls ``free`` when the last is released.
+
+    The creator of this object holds the first reference.
+    """
 
     def __init__(self, bodies: HeldBodies, size: int, free: Callable[[], None]) -> None:
         self.bodies = bodies
@@ -66,19 +78,23 @@ class HeldBody:
 
 @dataclass(slots=True, eq=False)
 class SubtreeSum:
-    """One slice's range of the sum of a subtree: in a request, in a buffer, or not computed yet.
+    """The summed gradient of a subtree of microbatches, restricted to one slice.
+
+    The values are in a request body, or in a pooled buffer, or are still to be computed from
+    ``operands``.
 
     Attributes:
         span: The subtree's microbatches.
-        examples: Their number of examples.
-        weight: The sum of their weights, added in the tree's order like the values.
-        unused: The slice's elements to which none of them gave a gradient.
+        examples: The number of examples in these microbatches.
+        weight: The sum of the microbatches' weights, added in the same order as the values.
+        unused: The slice's elements for which none of the microbatches has a gradient.
         norm: An upper bound on the sum's Euclidean norm.
         values: The sum; None until the addition of ``operands`` is planned.
         body: The request body that contains ``values``, if any.
         buffer: The pooled buffer that contains ``values``, if any.
-        operands: The sums that are yet to be added; a single one is copied.
-        rows: The sum for the slice's rows. Unlike ``values``, it is added at once, and owns its memory.
+        operands: The two sums that are still to be added, or a single sum that is to be copied.
+        rows: The summed gradients of the slice's rows. Unlike ``values``, they are added immediately,
+            and never refer to a request body.
     """
 
     span: Span
@@ -104,29 +120,33 @@ class SubtreeSum:
 
     @property
     def buffers_needed(self) -> int:
-        """The number of buffers that computing this sum takes; its operands' buffers are reused."""
+        """The number of new buffers needed to compute this sum, which reuses its operands' buffers."""
         if self.operands and all(operand.body is not None for operand in self.operands):
             return 1
         return sum([operand.buffers_needed for operand in self.operands])
 
 
 class StepSums:
-    """The disjoint subtrees that one slice has received of its open step.
+    """The partial sums that one slice has received for its open BSP step.
 
-    Siblings are merged as soon as both are there, and `plan` later returns the additions.
+    The sums cover disjoint subtrees of the reduction tree. As soon as two siblings are present, `add`
+    replaces them by their parent. The addition itself is deferred until `plan` returns it as an
+    operation.
 
     Args:
         size: The number of elements in the slice.
         buffers: The table's buffer pool.
-        combine: What the total is for. "mean" weights microbatches by their examples, in float64.
-        clips: True if the total is clipped, so that the optimizer cannot do the last addition.
+        combine: How the table uses the total. With "mean", the microbatches are weighted by their
+            examples and added in float64.
+        clips: True if the total is clipped before the update. The last addition then cannot be fused
+            into the optimizer's kernel.
 
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
         learning_rate: The rate that the step's pushes ask for, or None for the scheduled one.
         groups: The slice's part of the step's parameter groups, if its pushes have any.
         received: The number of microbatches that have arrived.
-        examples: Their number of examples.
+        examples: The number of examples in the microbatches that have arrived.
         closing: True once the work that applies the step is queued.
         square: With global-norm clipping, the total's sum of squares, once it is computed.
         global_norm: With global-norm clipping, the total's norm over all slices, once it is known.
@@ -140,7 +160,8 @@ class StepSums:
         self._buffers = buffers
         self._weighted = weighted
         self._held: dict[int, SubtreeSum] = {}  # by first microbatch
-        self._unplanned: dict[int, SubtreeSum] = {}  # those with operands; a push visits no others
+        # The held sums that still have operands. This index spares each push a scan of all sums.
+        self._unplanned: dict[int, SubtreeSum] = {}
         self.microbatches = self.received = self.examples = 0
         self.closing = False
         self.square: float | None = None
@@ -158,7 +179,7 @@ class StepSums:
 
     @property
     def divisor(self) -> float:
-        """What the gradient of a complete step is divided by: its weight, or 1 if that is 0."""
+        """The divisor of a complete step's gradient: the step's total weight, or 1 if that is 0."""
         return self._held[0].weight or 1.0
 
     @property
@@ -176,7 +197,10 @@ class StepSums:
         return True
 
     def add(self, new: SubtreeSum, microbatches: int) -> None:
-        """Add a subtree that is not covered yet. It replaces the sums that it overlaps."""
+        """Add the sum of a subtree for which `covers` is False, replacing any sums inside it.
+
+        Two subtrees are either nested or disjoint, so no microbatch is counted twice.
+        """
         self.microbatches = microbatches
         span = new.span
         if len(span) > 1:
@@ -187,6 +211,7 @@ class StepSums:
                 replaced.free(self._buffers)
         self.received += len(span)
         self.examples += new.examples
+        # A sum is only ever added to its sibling in the tree. This fixes the order of the additions.
         while len(span) < microbatches:
             above = parent(span, microbatches)
             is_left = above.start == span.start
@@ -217,7 +242,7 @@ class StepSums:
 
     @property
     def has_additions(self) -> bool:
-        """True if `plan` has something to return."""
+        """True if there are additions or copies that `plan` has not returned yet."""
         return bool(self._unplanned)
 
     def leave_requests(self) -> None:
@@ -227,7 +252,11 @@ class StepSums:
             self._hold(SubtreeSum(held.span, *totals, operands=(held,), rows=held.rows))
 
     def _roots(self) -> Iterable[SubtreeSum]:
-        """Return the sums that `plan` computes; the optimizer does a step's last addition."""
+        """Return the sums that `plan` has to compute.
+
+        If the optimizer's kernel will do the step's last addition, these are the two operands of that
+        addition rather than the total.
+        """
         if self.closing and self._fused and len(operands := self._held[0].operands) == 2:
             return operands
         return self._unplanned.values()
@@ -237,10 +266,10 @@ class StepSums:
         return [self._buffer_size] * sum([root.buffers_needed for root in self._roots()])
 
     def plan(self, buffers: Iterator[Floats], inputs: list[SubtreeSum]) -> list[Sum]:
-        """Return the pending additions. They must run before any later work on the table.
+        """Return the pending additions, which must run before any later work on the table.
 
         Args:
-            buffers: Yields the buffers of `buffer_sizes`.
+            buffers: Yields buffers of the sizes that `buffer_sizes` returned.
             inputs: Receives the operands, which the caller frees once the additions have run.
         """
         ops: list[Sum] = []

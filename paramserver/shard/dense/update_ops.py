@@ -27,10 +27,12 @@ class Change:
         scale: Multiplier for the gradient.
         norm: An upper bound on the gradient's Euclidean norm, or None if unknown.
         out: The buffer for the new weights.
-        addend: Added to ``gradient`` by the optimizer; ``norm`` bounds both and their sum.
+        addend: A second gradient, which the optimizer's kernel adds to ``gradient``. ``norm`` is a
+            bound for each of the two and for their sum.
         clip: A further multiplier for the gradient of the trainable weights.
         learning_rate: If given, it replaces the scheduled rate.
-        groups: If given, they replace all hyperparameters. Elements count from the slice's start.
+        groups: Parameter groups that, if given, replace all hyperparameters. Their ranges are
+            relative to the start of the slice.
         unused: The slice's elements whose weights and optimizer state stay as they are.
         state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
     """
@@ -51,7 +53,8 @@ class Change:
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     """Return the operations that compute the new weights of all changed slices.
 
-    The optimizer state is zeroed first wherever the table's schedule applies and restarts.
+    If the table's schedule restarts the optimizer at this update, the optimizer state is zeroed
+    first. A change that has parameter groups ignores the schedule, and never resets the state.
     """
     if table.spec.combine == "mean":
         return [Average(c.gradient, c.slice.sums.examples, c.out) for c in changes]
@@ -127,7 +130,8 @@ def plan_rows(
     Args:
         table: The table.
         gradients: For each slice, the gradients of its rows and their multiplier.
-        learning_rate: The rate that the push asks for; it is for the dense elements if there are any.
+        learning_rate: The rate that the push asks for. It applies to the rows only if the table has
+            no dense weights.
         may_refuse: False if the shard must take new rows even when it is full.
 
     Raises:
@@ -149,9 +153,10 @@ def plan_rows(
 
 
 def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:
-    """Return the operations that carry ranges over unchanged.
+    """Return the operations that copy the ``skipped`` ranges unchanged into the new weights.
 
-    The optimizer vouches only for what it writes, and a later step may update these ranges.
+    The optimizer checks the magnitude only of the values that it writes. A later step may update the
+    skipped ranges and rely on `Slice.bounded`, so their magnitude is checked here when necessary.
     """
     ops: list[Op] = [Copy(update.weights[a:b], update.out[a:b]) for a, b in skipped]
     if skipped and (not slice_.bounded or update.step % BOUND_CHECK_INTERVAL == 0):
@@ -163,7 +168,7 @@ def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:
 def _group_updates(
     update: Update, group: ParameterGroup, used: Ranges, optimizer: OptimizerSpec
 ) -> list[Update]:
-    """Return ``update`` for each used range of a group, with the group's hyperparameters."""
+    """Split ``update`` into one update per used range of a group, with that group's settings."""
     spec = OptimizerSpec(
         optimizer.name,
         momentum=group.momentum,

@@ -30,13 +30,23 @@ MAX_BODY_BYTES = 8 * 1024 * 1024
 MAX_ENTRIES = 2048
 """Number of deduplication entries after which no further slice is added to a message."""
 MAX_CHANGES_BYTES = 768 << 10
-"""The estimated size of a batch's changes beyond which they may not fit in a message."""
+"""The maximum estimated size, in bytes, of the list of changes in a batch.
+
+A longer list might not fit in a message, so a snapshot is sent instead.
+"""
 CHANGE_BYTES = 16
-"""The estimate for a change; a push takes twice as much, and the name of its worker."""
+"""The estimated bytes of one change in a message.
+
+A change that has a `DedupEntry` takes twice as much, plus the length of its worker's name.
+"""
 
 
 class OutgoingBatch(NamedTuple):
     """A batch for one slice, ready to send. Its arrays stay pinned until `complete` is called.
+
+    The transport reads the arrays without copying them, while the slice goes on being updated.
+    Pinning keeps the weights out of the buffer pool, and makes the next update copy the optimizer
+    state before it writes. The successor therefore never receives a mixture of two versions.
 
     Attributes:
         local: The sending replica.
@@ -61,7 +71,7 @@ class OutgoingBatch(NamedTuple):
     decoded: int = 0
 
     def complete(self, *, acked: bool) -> None:
-        """Record the outcome, commit the sent version if it was acknowledged, and unpin the arrays."""
+        """Record whether the batch was acknowledged, commit what it carried if so, and unpin it."""
         replica = self.local.replica
         (replica.on_ack if acked else replica.on_failure)(self.batch)
         if self.rows is not None and self.rows.pinned is not None:
@@ -95,7 +105,8 @@ class MessageBudget:
 
     def consume(self, outgoing: OutgoingBatch) -> None:
         """Deduct one slice's batch from the budget."""
-        # Decoding shows no progress, and top-k may expand a thousandfold. So charge at least 4 bits.
+        # The successor reports no progress while it decodes, and top-k data can grow a thousandfold.
+        # So each element to decode is charged at least 4 bits.
         self._bytes -= max(sum(array.nbytes for array in outgoing.body), outgoing.decoded // 2)
         self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
         if outgoing.rows is not None:
@@ -104,7 +115,10 @@ class MessageBudget:
 
 
 class BuildBatchesWork(Work):
-    """Builds batches for primary slices. Queued like an update, so it sees a consistent state."""
+    """Work that builds the next batches for slices of which this peer is the primary.
+
+    It goes through the applier's queue like an update, so it never sees a slice in the middle of one.
+    """
 
     def __init__(self, table: ShardTable, slices: Sequence[SliceReplica], clock: Clock) -> None:
         self.table = table
@@ -114,10 +128,11 @@ class BuildBatchesWork(Work):
         self._clock = clock
 
     def may_overtake(self, earlier: Work) -> bool:
-        """Overtake pushes to other slices; wait for those to these, so that one batch has them all.
+        """Return True if ``earlier`` is an SSP or ASP push that updates none of this work's slices.
 
-        A large push arrives in many requests. Behind all of them, a slice would be replicated, and
-        its request acknowledged, long after its update.
+        A large push arrives as many requests, each for different slices. If this work waited for all
+        of them, the first slices would be replicated and acknowledged long after their update. It
+        does wait for pushes to its own slices, so that a single batch covers them all.
         """
         if not isinstance(earlier, SequencedPush):
             return False
@@ -212,13 +227,19 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
 
 
 def _sendable(batch: Batch[Change]) -> Batch[Change]:
-    """Return a batch, or a snapshot if it has too many changes, as after a slow first snapshot."""
+    """Return ``batch``, or a snapshot in its place if its changes would not fit in a message.
+
+    That many changes can accumulate while a slow first snapshot is being sent.
+    """
     size = sum([2 * CHANGE_BYTES + len(c.worker) if c else CHANGE_BYTES for c in batch.changes])
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
 def _only_round(source: Slice | BackupState, batch: Batch[Change]) -> AppliedRound | None:
-    """Return the latest round, if the batch's changes are its pushes and any evictions."""
+    """Return the slice's latest DiLoCo round if that is the only update in ``batch``, else None.
+
+    The batch may also contain evictions, which do not change the weights.
+    """
     applied = source.applied_round
     if applied is None or any(
         c is not None and c.kind is EntryKind.VECTORS_CHANGED for c in batch.changes
@@ -234,7 +255,10 @@ def _round_batch(
     applied: AppliedRound,
     size: int,
 ) -> OutgoingBatch:
-    """Return the batch that carries a round of a slice of ``size`` elements, not its result."""
+    """Build a batch from which the successor replays a DiLoCo round, instead of receiving weights.
+
+    ``size`` is the number of elements in the slice.
+    """
     message = _to_message(local, batch, [], 0, source, None)._replace(round=applied.update)
     decoded = size * len(applied.update.encoded)
     return OutgoingBatch(local, batch, message, applied.payload, decoded=decoded)

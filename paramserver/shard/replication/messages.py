@@ -12,9 +12,9 @@ from paramserver.rpc.wire.registry import Count, RequestMessage, message
 from paramserver.shard.messages import Magnitude, Name
 
 SNAPSHOT_ROWS = -1
-"""Special `RowPiece.update`: the rows are part of a snapshot, not of an update's log."""
+"""The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
 MAX_ENCODED_PUSHES = 64
-"""The most pushes in a `RoundUpdate`; a backup has to decode each."""
+"""The maximum number of encoded pushes in a `RoundUpdate`, all of which a backup has to decode."""
 
 
 class EntryKind(IntEnum):
@@ -23,8 +23,10 @@ class EntryKind(IntEnum):
     Attributes:
         PUSH: The slice has applied a push.
         EVICTED: The worker was evicted.
-        EXPIRED_WATERMARK: ``incarnation`` is the highest active one that the log has forgotten.
-        EVICTED_WATERMARK: ``incarnation`` is the highest evicted one that the log has forgotten.
+        EXPIRED_WATERMARK: ``incarnation`` is the highest incarnation whose window the log has
+            expired.
+        EVICTED_WATERMARK: ``incarnation`` is the highest evicted incarnation that the log has
+            forgotten.
         VECTORS_CHANGED: The solver vectors have changed; ``sequence`` is their revision.
     """
 
@@ -36,7 +38,9 @@ class EntryKind(IntEnum):
 
 
 class DedupEntry(NamedTuple):
-    """An entry of a slice's replicated log. Most identify a push, so that backups know its retries.
+    """An entry in a slice's replicated log.
+
+    Most entries identify a push, so that a backup can recognize a retry of it after a failover.
 
     Attributes:
         worker: The worker's name.
@@ -72,7 +76,11 @@ class VectorsState(NamedTuple):
 
 
 class RowPiece(NamedTuple):
-    """A block of ``rows`` records for one store of a slice, from the log of a batch's ``update``."""
+    """Describes one block of ``rows`` records in a replication message.
+
+    ``store`` is the index of the slice's row store that the records belong to. ``update`` is the
+    position, among the batch's updates, of the update whose log contains them, or `SNAPSHOT_ROWS`.
+    """
 
     update: Annotated[int, Field(ge=SNAPSHOT_ROWS)]
     store: Count
@@ -80,14 +88,15 @@ class RowPiece(NamedTuple):
 
 
 class RowsBatch(NamedTuple):
-    """The rows of a `SliceBatch`; see `paramserver.shard.replication.rows`.
+    """Describes the rows in a `SliceBatch`; see `paramserver.shard.replication.rows`.
 
     Attributes:
-        snapshot: True if they replace the slice's rows; the logs are then undo logs, else redo logs.
-        updates: The number of latest updates whose logs it has.
+        snapshot: True if the rows replace all rows of the slice. The batch's logs are undo logs in a
+            snapshot, and redo logs otherwise.
+        updates: The number of most recent updates whose logs the batch contains.
         pieces: The blocks in the message's body.
         transfer: The ID under which further pieces were sent ahead, in `StageRows`.
-        staged: Their number.
+        staged: The number of pieces that were sent ahead.
     """
 
     snapshot: bool
@@ -101,8 +110,8 @@ class OuterStep(NamedTuple):
     """The coefficients of a DiLoCo round; see `paramserver.shard.rounds.outer_step.apply_outer_step`.
 
     Attributes:
-        examples: The examples of its pushes.
-        share: The fraction of a whole step that it takes.
+        examples: The total number of examples in the round's pushes.
+        share: The fraction of a whole outer step that the round takes.
         rate: The outer learning rate.
         momentum: The outer momentum.
     """
@@ -118,7 +127,7 @@ class RoundUpdate(NamedTuple):
 
     Attributes:
         step: The coefficients.
-        pushes: The number of its pushes.
+        pushes: The number of pushes in the round.
         encoded: The examples of each push, if the payload is the encoded pushes in the order in which
             they were added. Empty if the payload is their weighted sum.
         checksum: The hash of the primary's result.
@@ -149,7 +158,8 @@ class SliceBatch(NamedTuple):
         vectors: The solver vectors' metadata, or None if they are unchanged.
         squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
         rows: The changes of its rows, if the table has sparse tables and the payload has weights.
-        round: If given, the only update among the changes. The payload is then the round's.
+        round: If given, this DiLoCo round is the only update among the changes. The payload is then
+            the round's pushes or their sum, instead of the weights.
     """
 
     slice: int
@@ -189,7 +199,10 @@ class StageRowsReply:
 
 @message(200)
 class StageRows(RequestMessage[StageRowsReply]):
-    """Send piece number ``position`` of a batch's rows ahead of the batch. Body: the block."""
+    """Send one piece of a batch's rows before the batch itself. Body: the piece's block of rows.
+
+    ``position`` is the number of earlier pieces in the same ``transfer``.
+    """
 
     table: str
     slice: int
@@ -276,4 +289,4 @@ class CountSlicesReply:
 
 @message(206)
 class CountSlices(RequestMessage[CountSlicesReply]):
-    """Ask a shard how many slices it has, to follow its catch-up."""
+    """Ask a shard how many slices it holds, which shows how far it has caught up."""

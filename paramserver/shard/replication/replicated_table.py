@@ -52,7 +52,7 @@ class ReplicatedTable:
         self.has_backups = entry.replicas > 1
         self.transferred = 0
         self.failed_transfers: Counter[PeerId] = Counter()
-        """Consecutive transfers that failed midway, by successor."""
+        """For each successor, the number of consecutive transfers that failed midway."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = entry.spec.bounds
         self._spec, self._memory = entry.spec, memory or RowMemory()
@@ -118,9 +118,12 @@ class ReplicatedTable:
         return lambda: all(self._primary(s).replica.commit_index >= index for s, index in targets)
 
     def confirm_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
-        """Return a predicate that is True once all backups have acknowledged a batch sent from now.
+        """Return a predicate that is True once the backups confirm that this peer is the primary.
 
-        Unlike a read lease, this proves that no other primary has committed anything before.
+        The backups must acknowledge a batch that is sent after this call, and the slices' current
+        changes must be committed. This proves that no newer primary had committed anything at the
+        time of the call. A read lease does not prove that, because a deposed primary keeps its lease
+        for up to a second.
         """
         targets = []
         for slice_ in slices:
@@ -131,7 +134,19 @@ class ReplicatedTable:
         return lambda: committed() and all(self._primary(s).replica.is_acked(n) for s, n in targets)
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
-        """Return True if all slices hold a read lease, and start renewing leases that expire soon."""
+        """Return True if all slices hold a read lease, and start renewing leases that expire soon.
+
+        A primary that is cut off from the cluster does not learn that it was deposed. Without a
+        lease, it would serve its old weights indefinitely while the new primary accepts pushes. So it
+        may answer an SSP or ASP pull only within `READ_LEASE_DURATION` of sending a batch that all
+        its backups acknowledged. The lease counts from the sending, because the acknowledgment may
+        have been delayed.
+
+        For example, primary A sends a batch at 10.0 s, and backup B acknowledges it. At 10.4 s the
+        leader promotes B, and A does not hear of it. Until 11.0 s, A may serve weights that lack B's
+        updates. It cannot renew the lease, because B rejects batches of the old chain version. Later
+        pulls at A therefore time out, and their clients find B in the newer map.
+        """
         now, valid = self._clock(), True
         for slice_ in slices:
             local = self._primary(slice_)
@@ -157,7 +172,9 @@ class ReplicatedTable:
     def split_body(
         self, batches: Sequence[SliceBatch], body: Floats
     ) -> list[tuple[list[Floats], list[RowBlock]]]:
-        """Split the body of a replication message into each batch's arrays (views) and rows (copies).
+        """Split the body of a replication message into the arrays and the rows of each batch.
+
+        The arrays are views of ``body``, and the rows are copies.
 
         Raises:
             BadMessage: A slice index, a change count, a round or the body size is inconsistent.
@@ -194,7 +211,7 @@ class ReplicatedTable:
         return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
 
     def plan_replays(self, batches: Sequence[SliceBatch], body: Floats) -> list[Replay]:
-        """Return the rounds in a message that follow this replica's state.
+        """Return a `Replay` for each DiLoCo round in a message that is its slice's next update.
 
         Raises:
             BadMessage: See `split_body`.
@@ -222,7 +239,9 @@ class ReplicatedTable:
         return local
 
     def stage(self, message: StageRows, body: memoryview) -> None:
-        """Keep rows that the predecessor sends ahead of a batch. A new transfer replaces the last.
+        """Store a piece of rows that the predecessor sends before the batch that it belongs to.
+
+        The first piece of a new transfer discards the pieces of the previous transfer.
 
         Raises:
             BadMessage: The body does not match the message.
@@ -243,17 +262,21 @@ class ReplicatedTable:
     def _add(
         self, local: SliceReplica, rows: IncomingRows, piece: RowPiece, block: RowBlock
     ) -> None:
-        """Keep a piece, unless this replica is joining and its snapshot would overfill the shard."""
+        """Add a piece to ``rows``, or raise `OutOfMemory` if a joining replica has no room for it."""
         memory, joining = self._memory, local.replica.position.role is ReplicaRole.JOINING
         if joining and piece.update == SNAPSHOT_ROWS and memory.used + block.nbytes > memory.limit:
-            raise OutOfMemory(  # a repair must not kill the survivors
+            # Replacing a failed replica must not exhaust the memory of the surviving shards.
+            raise OutOfMemory(
                 f"{memory.shard} has no room for a replica of slice {self.name}/{local.index}: "
                 "add a shard, or raise its cluster.shard_memory"
             )
         rows.add(piece, block)
 
     def _staged(self, local: SliceReplica, transfer: tuple[int, int], pieces: int) -> IncomingRows:
-        """Return the first ``pieces`` of a transfer; raise `Rejected` unless exactly those are here."""
+        """Return the rows that were sent ahead in ``transfer``.
+
+        Raises `Rejected` unless exactly ``pieces`` pieces of that transfer have arrived.
+        """
         if not pieces:
             return IncomingRows(self._spec, self._memory, transfer)
         if local.staged is None or (local.staged.transfer, local.staged.pieces) != (
@@ -268,7 +291,10 @@ class ReplicatedTable:
     def _prepare_rows(
         self, local: SliceReplica, batch: SliceBatch, blocks: Sequence[RowBlock]
     ) -> Callable[[], RowPartition] | None:
-        """Do all that can fail for a batch's rows; return the function that applies them."""
+        """Validate a batch's rows and allocate their memory, without changing the replica's rows.
+
+        Returns a function that applies the rows and cannot fail, or None if there are no new rows.
+        """
         if (rows := batch.rows) is None:
             return None
         incoming = self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
@@ -294,6 +320,15 @@ class ReplicatedTable:
         replayed: Sequence[Floats] | None = None,
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
+
+        This is also where a deposed primary is fenced. A primary acknowledges a push only after all
+        its backups have acknowledged the batch, and a replica rejects every batch of an older chain
+        version. So two primaries of a slice can never both commit changes, which would lose the
+        changes of one.
+
+        For example, the chain (A, B) has version 4. A freezes, and the leader makes B the primary
+        under version 5. When A wakes up, it applies a push and sends B a batch of version 4, which B
+        rejects. A can never acknowledge the push, so the client sends it again to B.
 
         Args:
             batch: The batch for one slice.

@@ -68,7 +68,10 @@ from paramserver.shard.store import SliceStore
 log = logging.getLogger(__name__)
 
 CATCH_UP_POLL_INTERVAL = 0.2
-"""Seconds between checks whether a successor has caught up, which also paces a series of moves."""
+"""Seconds between checks of whether a successor has caught up.
+
+Each move of a slice waits for such a check, so this also limits how fast the leader rebalances.
+"""
 
 
 class ReplicationStream(NamedTuple):
@@ -79,8 +82,8 @@ class ReplicationStream(NamedTuple):
         successor: The receiving replica.
         depth: The sender's depth in the chains. With one stream per depth, a reply waits only for
             deeper replicas, so streams cannot deadlock.
-        snapshots: True for the snapshot stream to a joining replica. It is throttled to half of the
-            time so that updates can overtake it.
+        snapshots: True for the stream that sends snapshots to a joining replica. It pauses after each
+            message for as long as the message took, which leaves half of the time to updates.
     """
 
     table: str
@@ -91,12 +94,13 @@ class ReplicationStream(NamedTuple):
 
 @dataclass(slots=True)
 class ReplicationCounters:
-    """A peer's share in the replication of slices since it started.
+    """Counts the slice replication that this peer has done since it started.
 
     Attributes:
-        sent_bytes: The payload of the messages that its successors have answered.
-        replayed_rounds: The DiLoCo rounds of a slice that it has computed as a backup.
-        mismatched_rounds: Those whose result differed from the primary's, and was discarded.
+        sent_bytes: The payload bytes of the messages that this peer's successors have answered.
+        replayed_rounds: The DiLoCo rounds that this peer has replayed as a backup, counted per slice.
+        mismatched_rounds: The replayed rounds whose result differed from the primary's, and was
+            discarded.
     """
 
     sent_bytes: int = 0
@@ -105,7 +109,7 @@ class ReplicationCounters:
 
 
 class Replicator:
-    """Replicates all tables that this peer holds. `run` must be running.
+    """Replicates all tables that this peer holds. Nothing is sent unless a task is executing `run`.
 
     Args:
         me: This peer.
@@ -290,7 +294,10 @@ class Replicator:
         outgoing: OutgoingBatch,
         on_progress: Callable[[int], None],
     ) -> SliceBatch | None:
-        """Send a batch's rows ahead; return the message that refers to them, or None on failure."""
+        """Send a batch's rows in separate `StageRows` requests, before the batch itself.
+
+        Returns the batch's message, updated to refer to these rows, or None if a request failed.
+        """
         assert outgoing.rows is not None
         batch, position = outgoing.batch, 0
         header = replicated.name, outgoing.local.index, batch.chain_version, batch.batch_seq
@@ -308,9 +315,10 @@ class Replicator:
         return outgoing.message._replace(rows=outgoing.rows.describe(batch.batch_seq, position))
 
     async def _report(self) -> None:
-        """Report caught-up and unreachable successors to the leader, until cancelled.
+        """Report caught-up and unreachable successors to the leader, until canceled.
 
-        Without the second report, a chain with a broken link would stall forever.
+        The leader may still reach a successor that this peer cannot. Unless this peer reported it,
+        the chain would stall forever.
         """
         while True:
             if await self._view.changes.until(
@@ -371,7 +379,10 @@ class Replicator:
     # Receiving
 
     async def _warm_up(self, table: str, timeout: float) -> None:
-        """Compile a table's kernels while joining, so that no update has to wait for that later."""
+        """Compile a table's optimizer kernels if this peer is joining one of the table's chains.
+
+        If the peer later becomes a primary, its first update then does not wait for the compiler.
+        """
         cluster_map = self._view.map
         chains = cluster_map.chains_of(table) if table in cluster_map.tables else []
         if any(chain.joining is not None and chain.joining.id == self._me for chain in chains):

@@ -1,8 +1,15 @@
-"""Replicates a DiLoCo round as its pushes, which the backup applies itself. No I/O.
+"""Replicates a DiLoCo round by sending its pushes, from which the backup computes the result. No I/O.
 
-The primary's checksum proves that the backup's result is the state that an ordinary batch would have
-carried, so from there on it is handled as one. Whenever such a batch is not acknowledged, for whatever
-reason, its changes are sent again as that state.
+The pushes can be much smaller than the new weights and momentum. But replicas must be bit-identical,
+or a failover would silently change the weights. So the batch carries a checksum of the primary's
+result. The backup computes the round into new arrays, and keeps them only if their checksum is the
+same. It then has exactly the state that an ordinary batch would have carried. If the batch is not
+acknowledged, for whatever reason, the primary sends the weights and momentum instead.
+
+For example, primary A applies a round of two int4 pushes to a 4 MB slice, and sends backup B these
+1.1 MB instead of 8 MB of weights and momentum. If B's result differs in a single bit, B discards it,
+keeps its old state, and does not acknowledge. A then sends the 8 MB. The workers' pushes are
+acknowledged only after that, so a mismatch costs bandwidth but never correctness.
 """
 
 from __future__ import annotations
@@ -22,12 +29,12 @@ from paramserver.shard.rounds.outer_step import add_push, apply_outer_step, chec
 
 
 def count_updates(changes: Sequence[DedupEntry | None]) -> int:
-    """Return the number of changes that alter the weights; a round has one for each push."""
+    """Return the number of changes that alter the weights. Each push of a DiLoCo round is a change."""
     return sum([entry is None or entry.kind is EntryKind.PUSH for entry in changes])
 
 
 class RoundReader:
-    """Checks the batches of one table that carry a round, and prepares their `Replay`."""
+    """Validates one table's batches that carry a DiLoCo round, and creates their `Replay` objects."""
 
     def __init__(self, spec: TableSpec) -> None:
         self._has_rounds = has_rounds(spec)
@@ -35,7 +42,9 @@ class RoundReader:
         self._bounds, self._trainable = spec.bounds, spec.size - spec.state
 
     def payload_size(self, batch: SliceBatch, update: RoundUpdate) -> int:
-        """Return the number of float32 words in the payload of a batch with a valid slice index.
+        """Return the size, in float32 words, of the payload of a batch that carries a round.
+
+        The caller must have checked the batch's slice index.
 
         Raises:
             BadMessage: The batch is not one round of this table.
@@ -63,7 +72,10 @@ class RoundReader:
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A round that a backup has to apply. It changes none of its arrays, so any thread may run it."""
+    """A DiLoCo round that a backup has to compute, together with the slice's state before it.
+
+    `run` modifies none of these arrays, so it may be called on any thread.
+    """
 
     index: int
     update: RoundUpdate
@@ -73,7 +85,7 @@ class Replay:
     codec: SliceCodec | None
 
     def run(self) -> list[Floats] | None:
-        """Return the new weights and optimizer state, or None if they are not the primary's.
+        """Return the new weights and optimizer state, or None if they do not match the checksum.
 
         Raises:
             BadMessage, NonFinite: A push is malformed.

@@ -1,7 +1,8 @@
 """The rows in a replication batch: the redo logs of its updates, or a snapshot. No I/O.
 
-Small payloads are part of the batch's message. A large one is sent ahead in pieces, which the successor
-stages until the batch arrives; so a slice may be far larger than a frame.
+A small amount of rows travels in the batch's own message. A large amount is sent ahead in pieces,
+which the successor keeps until the batch arrives. A slice's rows may therefore be far larger than a
+frame.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from paramserver.shard.rows.partition import LoggedUpdate, RowMemory, RowPartiti
 from paramserver.shard.slice import RETAINED_STEPS
 
 MAX_INLINE_BYTES = 8 << 20
-"""The most bytes of rows in a batch's own message, and in each piece of a log that is sent ahead."""
+"""The maximum bytes of rows in a batch's own message, and in each piece of a log sent ahead of it."""
 MAX_INLINE_PIECES = 1024
 
 Piece = tuple[RowPiece, RowBlock]
@@ -28,15 +29,15 @@ Piece = tuple[RowPiece, RowBlock]
 
 @dataclass(slots=True)
 class OutgoingRows:
-    """The rows of one batch.
+    """The rows that a replica sends to its successor with one batch.
 
     Attributes:
-        snapshot: True if they replace the successor's rows.
+        snapshot: True if the rows replace all of the successor's rows.
         updates: The number of updates whose logs are sent.
         inline: The pieces in the batch's message.
-        ahead: The pieces of the logs that are sent before it.
-        pinned: A snapshot that is sent before it; the sender releases it.
-        nbytes: The size of all of these.
+        ahead: The pieces of the logs that are sent before the batch.
+        pinned: A pinned snapshot that is sent before the batch. The sender must release it.
+        nbytes: The total size of ``inline``, ``ahead`` and ``pinned``.
     """
 
     snapshot: bool
@@ -53,9 +54,10 @@ class OutgoingRows:
 
 
 def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool) -> OutgoingRows:
-    """Return what brings a successor up to date that lacks the last ``updates``; None means all.
+    """Return the rows to send to a successor that lacks the last ``updates`` updates.
 
-    If the log does not reach back that far, as after a restore, the successor gets a snapshot.
+    The result is a snapshot if ``updates`` is None, or if the log does not reach back that far, as
+    after a restore. Otherwise it consists of the redo logs of these updates.
     """
     logs = [update.after for update in _latest(partition, updates or 0) if update.after is not None]
     snapshot = len(logs) != updates
@@ -90,7 +92,7 @@ def _pieces(update: int, store: int, block: RowBlock) -> Iterator[Piece]:
 
 
 class IncomingRows:
-    """The rows of one batch, as they arrive.
+    """Collects the rows of one replication batch as their pieces arrive, and then applies them.
 
     Attributes:
         transfer: The sender's chain version and ID for the pieces that it sends ahead.
@@ -108,7 +110,7 @@ class IncomingRows:
         self._logs: list[list[RowBlock]] = []
 
     def add(self, piece: RowPiece, block: RowBlock) -> None:
-        """Keep a piece; raises `OutOfMemory`."""
+        """Store a piece that has arrived, or raise `OutOfMemory`."""
         if piece.update == SNAPSHOT_ROWS:
             self._snapshot = self._snapshot or RowPartition(self._spec, self._memory)
             self._snapshot.tentative = True
@@ -118,7 +120,7 @@ class IncomingRows:
         self.pieces += 1
 
     def prepare(self, batch: RowsBatch, n: int, own: RowPartition) -> None:
-        """Do all that can fail before `install`.
+        """Validate the pieces and allocate memory for the new rows, so that `install` cannot fail.
 
         Args:
             batch: The batch's metadata; all its pieces have been added.
@@ -147,7 +149,10 @@ class IncomingRows:
                 store.reserve(sum([len(block.keys) for block in blocks]))
 
     def install(self, batch: RowsBatch, n: int, own: RowPartition) -> RowPartition:
-        """Return this replica's rows after the batch; the arguments are those of `prepare`."""
+        """Apply the batch, and return this replica's rows.
+
+        Call `prepare` first, with the same arguments.
+        """
         if batch.snapshot:
             own = self._snapshot or RowPartition(self._spec, self._memory)
             own.restore(n, self._logs)

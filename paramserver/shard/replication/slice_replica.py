@@ -15,7 +15,11 @@ from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice
 from paramserver.shard.vectors.store import Vectors
 
 Change = DedupEntry | None
-"""A log entry of a slice: a push, eviction or vector change; None for any other weight change."""
+"""An entry in a slice's replication log.
+
+A `DedupEntry` records a push, an eviction or a change of the solver vectors. None records any other
+change of the weights, such as a BSP step or the initialization.
+"""
 
 
 class BackupState:
@@ -32,7 +36,8 @@ class BackupState:
         dedup: The pushes that the slice has applied.
         vectors: The slice's solver vectors.
         rows: The slice's rows, once it has any state. Unlike the arrays, they are updated in place.
-        applied_round: The round behind the arrays, until the successor has it.
+        applied_round: The DiLoCo round that produced ``arrays``. It is kept until the successor has
+            it.
     """
 
     def __init__(self) -> None:
@@ -87,7 +92,10 @@ class BackupState:
 
 
 class SliceReplica:
-    """A slice's replication state and its data: in ``primary`` if set, otherwise in ``backup``."""
+    """This peer's replica of one slice: its state in the chain, and its data.
+
+    The data is in ``primary`` if this peer is the slice's primary, and in ``backup`` otherwise.
+    """
 
     def __init__(self, index: int, position: Position) -> None:
         self.index = index
@@ -118,11 +126,14 @@ class SliceReplica:
             dedup.apply_entry(entry, self.index)
 
     def reset(self) -> None:
-        """Discard all data, which a snapshot replaces."""
+        """Discard the replica's data, because a snapshot is going to replace it."""
         self.primary, self.backup = None, BackupState()
 
     def count_rows(self) -> None:
-        """Let a backup's rows take room from new rows, unless this replica is still joining."""
+        """Update whether a backup's rows count when the shard decides if it has room for new rows.
+
+        They count unless this replica is still joining its chain; see `RowMemory.has_room`.
+        """
         if self.backup.rows is not None:
             self.backup.rows.tentative = self.replica.position.role is ReplicaRole.JOINING
 
@@ -135,11 +146,11 @@ class SliceReplica:
         self.trim()
 
     def discard_round(self) -> None:
-        """Forget the latest round; a successor that lacks it then gets the resulting state."""
+        """Forget the latest DiLoCo round, so that a successor that lacks it is sent the weights."""
         (self.primary or self.backup).applied_round = None
 
     def trim(self) -> None:
-        """Free the round and the logs of rows that neither a reader nor the successor can need."""
+        """Free the DiLoCo round and the row logs once no reader or successor can need them."""
         if not self.replica.backlog:
             self.discard_round()
         if self.primary is not None:

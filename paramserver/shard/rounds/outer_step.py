@@ -20,7 +20,10 @@ CHUNK_SIZE = 1 << 15
 
 
 def has_rounds(spec: TableSpec) -> bool:
-    """Return True if a table can apply rounds: `apply_outer_step` implements all its settings."""
+    """Return True if a table supports DiLoCo rounds.
+
+    It must use ASP, and only optimizer settings that `apply_outer_step` implements.
+    """
     optimizer = spec.optimizer
     extras = optimizer.weight_decay, optimizer.l1, optimizer.reset_every, optimizer.phases
     is_plain = optimizer.name in ("sgd", "nesterov") and not any(extras)
@@ -31,12 +34,14 @@ def add_push(total: Floats, values: Floats, examples: int, earlier: int, trainab
     """Add a push to the sum of a round, weighted by its examples. The sum may overflow.
 
     Args:
-        total: The sum, float32 [size], from zeros. For non-trainable state it is a running mean, which
-            keeps a constant exact, and does not overflow on a mask of -3e38.
-        values: The change of the weights, and then the state itself: a late push would repeat its
-            change, which could make a variance negative.
+        total: The round's sum, float32 [size], which starts as zeros. For non-trainable state it
+            holds a running mean instead, which keeps a constant exact and does not overflow on a mask
+            of -3e38.
+        values: The change of the trainable weights, followed by the values of the non-trainable
+            state. The state is not sent as a change, because a late push would repeat a change that
+            is already applied, which could make a variance negative.
         examples: The push's examples.
-        earlier: Those of the pushes in ``total``.
+        earlier: The number of examples in the pushes that ``total`` already contains.
         trainable: The number of leading elements that are weights.
     """
     with np.errstate(all="ignore"):
@@ -52,9 +57,10 @@ def apply_outer_step(
 ) -> None:
     """Apply a round's mean with SGD, or with Nesterov momentum in the form that PyTorch uses.
 
-    A round with a share ``s`` is that fraction of a step: the momentum moves ``s`` of the way to its
-    next value, and the weights take ``s`` of their step. So the rounds of a period together move the
-    weights about as far as one round with all their pushes, and a push counts by its examples.
+    A round whose ``step.share`` is ``s`` takes that fraction of a whole step. The momentum moves
+    ``s`` of the way to its next value, and the weights move by ``s`` times their usual step. Several
+    partial rounds therefore move the weights about as far as a single round with all their pushes
+    would.
 
     Args:
         step: The coefficients.
@@ -62,7 +68,7 @@ def apply_outer_step(
         trainable: The number of leading elements that the optimizer updates. The others are
             non-trainable state, which moves the round's share of the way to its mean.
         old: The weights and, with Nesterov, the momentum, each float32 [size].
-        new: Receives their new values, which may be NaN or infinity.
+        new: Receives the new weights and momentum, which may contain NaN or infinity.
     """
     with np.errstate(all="ignore"):
         examples, share, momentum = map(np.float32, (step.examples, step.share, step.momentum))

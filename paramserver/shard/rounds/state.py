@@ -28,11 +28,11 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.errors import NotFinite
 
 PAST_ROUNDS = 8
-"""The number of rounds whose examples a slice remembers for `share_of`."""
+"""The number of past rounds whose example counts a slice remembers, for `share_of`."""
 
 
 def require_rounds(table: ShardTable) -> None:
-    """Raise `Rejected` unless the table can apply rounds."""
+    """Raise `Rejected` unless the table supports DiLoCo rounds."""
     if not has_rounds(table.spec):
         raise Rejected(
             f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
@@ -41,10 +41,10 @@ def require_rounds(table: ShardTable) -> None:
 
 
 def overtaken(slices: Sequence[Slice], rules: RoundRules) -> list[Slice]:
-    """Return the slices whose open round must close before a push of a later synchronization.
+    """Return the slices whose open round belongs to an earlier synchronization than a new push.
 
-    If that push joined the round, its workers would stay one round apart from then on, and wait for
-    each other in every round.
+    These rounds must close before the push is added. If the push joined such a round, the workers
+    would stay one round apart from then on, and would wait for each other in every round.
     """
     return [s for s in slices if s.round is not None and s.round.sync < rules.sync]
 
@@ -57,14 +57,14 @@ def join_rounds(
     body: memoryview,
     now: float,
 ) -> None:
-    """Add a push to the open rounds of the slices to which it is ``new``, and mark it as in flight.
+    """Add a push to the open round of each slice in ``new``, and mark the push as in flight.
 
     Args:
         table: The table.
         message: The push, with its rules.
-        new: Some of its slices.
-        values: The concatenated values of all its slices.
-        body: What they were decoded from, if the push is encoded.
+        new: The push's slices that have not received it before.
+        values: The concatenated values for all of the push's slices.
+        body: The request body, from which ``values`` were decoded if the push is compressed.
         now: The time in seconds.
 
     Raises:
@@ -96,7 +96,11 @@ def join_rounds(
 def _copy_encoded(
     table: ShardTable, message: Push, rounds: dict[int, Round], body: memoryview
 ) -> dict[int, Floats]:
-    """Return a push's payload for each round whose encoded pushes stay smaller than their sum."""
+    """Copy a compressed push's payloads by slice index, so that backups can replay the rounds.
+
+    A slice is left out once its round's encoded pushes would be too many, or as large as their sum.
+    The backups are then sent the sum or the weights instead.
+    """
     if table.codec is None or not message.encoded or not _has_backups(table):
         return {}
     words, copies = np.frombuffer(body, np.float32), {}
@@ -114,7 +118,10 @@ def _has_backups(table: ShardTable) -> bool:
 
 
 def closes_at(round_: Round, rules: RoundRules, now: float) -> float:
-    """Return when a round closes if no other push arrives, and note its workers and its quorum."""
+    """Return the time at which a round closes if no further push arrives.
+
+    This also records in the round how many workers it waits for, and when it reached its quorum.
+    """
     round_.workers = rules.workers
     if len(round_.pushes) >= rules.workers:
         return now
@@ -124,17 +131,21 @@ def closes_at(round_: Round, rules: RoundRules, now: float) -> float:
 
 
 def share_of(round_: Round, n: int, past: Sequence[int]) -> float:
-    """Return the fraction of an outer step that a closed round takes; 1 for an ordinary round.
+    """Return the fraction of an outer step that a closed round takes, which is normally 1.
 
-    A whole step for a few examples would overweight them, and apply the momentum once too often
-    (Liu et al. 2024). So a round in which every push is late gets the weight that it would have had in
-    the rounds that it missed. One that closes early, without some workers and with less than half of
-    the usual examples, gets its fraction of those.
+    A whole step for only a few examples would give them too much weight, and would apply the momentum
+    once too often (Liu et al. 2024). So the fraction is smaller in two cases:
+
+    - If all pushes of the round were computed from outdated weights, the round gets the weight that
+      its examples would have had in the rounds that they missed.
+    - If the round closed without some workers, and has less than half of the usual number of
+      examples, it gets the ratio of its examples to the usual number.
 
     Args:
         round_: The round.
-        n: The number of updates that its slice has applied.
-        past: The examples of the latest of them, newest first; a new primary knows none.
+        n: The number of updates that the slice has applied.
+        past: The example counts of the slice's latest rounds, newest first. It is empty on a new
+            primary.
     """
     examples, pushes = round_.examples, len(round_.pushes)
     usual = max(past, default=examples * max(round_.workers / pushes, 1))
@@ -195,7 +206,10 @@ class RoundWork(Work):
             table.end_pushes(slice_, pushes, applied=table.holds(slice_))
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Stop the table if the update overflowed, because a round has no single push to blame."""
+        """Roll back the rounds' pushes, and stop the table if the update overflowed.
+
+        An overflow cannot be traced to a single push, so rejecting one push would not help.
+        """
         for slice_, round_ in self._rounds.items():
             self.table.end_pushes(slice_, round_.pushes, applied=False)
         if isinstance(error, NotFinite):

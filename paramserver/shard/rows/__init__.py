@@ -1,1 +1,16 @@
-"""Sparse tables on a shard: their storage, versions and optimizers."""
+"""Sparse tables on a shard: the storage, versions and optimizers of rows with 64-bit keys.
+
+The keys, blocks and settings that clients share with shards are in `paramserver.config.spec.rows`,
+and the replication of rows is in `paramserver.shard.replication.rows`. Start reading at `partition`.
+
+A *record* is a row's weights followed by its optimizer state. A *store* holds the records of one
+sparse table, or its admission counters. A *partition* holds all stores of one slice.
+
+    partition         one slice's rows, with undo and redo logs and pinned snapshots
+    store, index      the records in memory, and the hash index that finds them by key
+    update            reads and updates the rows of several slices at once
+    optimizers        the arithmetic of the sparse optimizers
+    requests          validates the rows in pulls and pushes, and answers pulls
+    snapshots, scan   serve pinned rows to a checkpoint, and read them in key order
+    messages          the messages with which a driver reads and restores all rows
+"""

@@ -1,8 +1,11 @@
-"""A hash index from keys to slots, probed for a whole array of keys at a time. No I/O.
+"""A hash index from keys to slots, which looks up a whole array of keys at a time. No I/O.
 
-It uses linear probing, and stores only 4-byte slot numbers: the keys are in the slots. So an entry
-whose slot was reused for another key is a tombstone, and deleting needs no work here. It grows by
-incremental rehashing, as Redis does, because all slices of a table reach each size at once.
+A *slot* is the position of a row in its store. The index uses linear probing, and holds only 4-byte
+slot numbers, because the store already has the key of each slot. An entry whose slot was reused for
+another key no longer matches, and acts as a tombstone. Deleting a row therefore needs no work here.
+
+The index grows by incremental rehashing, as in Redis. All slices of a table fill up at about the same
+time, so rehashing each in one go would stall the shard.
 """
 
 from __future__ import annotations
@@ -17,16 +20,19 @@ from paramserver.config.spec.rows import Keys
 Slots = npt.NDArray[np.intp]
 
 MISSING = 0
-"""The slot of a key that is not in the index. It never holds a row."""
+"""The slot number that a lookup returns for an unknown key. This slot never holds a row."""
 MIN_CAPACITY = 64
 REHASH_LOAD, MAX_LOAD = 0.4, 0.6
-"""The load factors at which a larger table is begun, and at which it must be finished at once."""
+"""The load factors at which rehashing into a larger table starts, and at which it must be complete."""
 REHASH_RATE = 8
-"""The slots that are moved to the larger table for each key that is added."""
+"""The number of entries that are moved to the larger table for each key that is added."""
 _WINDOW = np.arange(1, 9)[:, np.newaxis]
-"""The positions after a collision that one pass probes, once it has few keys left."""
+"""The offsets after a collision that a lookup probes together, once at most `FEW_KEYS` are left."""
 FEW_KEYS = 200
-"""Up to this many keys, a pass costs more than the extra probes of `_WINDOW`."""
+"""The number of unresolved keys up to which a lookup probes all of `_WINDOW` in each pass.
+
+For so few keys, NumPy's overhead per pass outweighs the cost of the extra probes.
+"""
 
 
 class _Table:
@@ -77,7 +83,11 @@ class _Table:
 
 
 class KeyIndex:
-    """Finds the slots of keys. ``stored`` is always the key of each slot in use, from slot 0."""
+    """Maps keys to the slots that hold their rows.
+
+    The index does not store keys. Its methods take the array ``stored``, in which ``stored[slot]`` is
+    the key of that slot.
+    """
 
     def __init__(self) -> None:
         self._table = _Table(0)
@@ -112,7 +122,7 @@ class KeyIndex:
             self._table, self._next = self._next, None
 
     def insert(self, keys: Keys, slots: Slots) -> None:
-        """Add distinct keys that are not in the index, after `reserve`."""
+        """Add distinct keys that are not in the index yet. Call `reserve` first."""
         self._table.insert(keys, slots)
         if self._next is not None and (reused := slots < self._moved).any():
             self._next.insert(keys[reused], slots[reused])

@@ -1,7 +1,8 @@
 """Messages with which a driver reads and restores all rows of a table. Kinds 84 to 90.
 
-``store`` is a position in `paramserver.shard.rows.partition.store_widths`. A body is the
-`paramserver.config.spec.rows.RowBlock.buffers` of one block. All requests are idempotent.
+The field ``store`` selects one of a slice's row stores, in the order of
+`paramserver.shard.rows.partition.store_widths`. A body holds one block of rows, laid out by
+`paramserver.config.spec.rows.RowBlock.buffers`. All requests are idempotent.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ Key = Annotated[int, Field(ge=0, lt=1 << 64)]
 
 
 class PinnedStore(NamedTuple):
-    """A store of a slice, as `ReadSnapshot` has pinned it after ``updates`` updates."""
+    """Identifies one row store in a snapshot that `ReadSnapshot` has pinned.
+
+    ``updates`` is the slice's update count in that snapshot.
+    """
 
     snapshot: SnapshotId
     slice: Count
@@ -27,7 +31,11 @@ class PinnedStore(NamedTuple):
 
 @message(85)
 class CountRowsReply:
-    """Reply to `CountRows`: the rows before key ``resume_at``, or if that is None, all others."""
+    """Reply to `CountRows`: the number of rows that were counted.
+
+    If ``resume_at`` is not None, counting stopped before that key, and the driver continues from
+    there.
+    """
 
     rows: Count
     resume_at: Key | None
@@ -35,7 +43,10 @@ class CountRowsReply:
 
 @message(84)
 class CountRows(RequestMessage[CountRowsReply]):
-    """Count the pinned rows from key ``start`` on, or as many of them as take a short time."""
+    """Count the pinned rows from key ``start`` on.
+
+    The shard may stop before the last row, to keep the request short; see `CountRowsReply`.
+    """
 
     pinned: PinnedStore
     start: Key
@@ -58,7 +69,10 @@ class ReadRows(RequestMessage[PinnedRowsReply]):
 
 @message(88)
 class KeepPinned(RequestMessage[PinnedRowsReply]):
-    """Keep a snapshot's rows pinned for a few more timeouts, or ``release`` them, if it exists."""
+    """Keep a snapshot's rows pinned for a few more timeouts, or unpin them if ``release`` is True.
+
+    The request has no effect if the snapshot does not exist.
+    """
 
     snapshot: SnapshotId
     release: bool = False
@@ -66,16 +80,20 @@ class KeepPinned(RequestMessage[PinnedRowsReply]):
 
 @message(90)
 class LoadRowsReply:
-    """Reply to `LoadRows`: the rows that the store has received; None if the slice has weights."""
+    """Reply to `LoadRows`: the number of rows that the store has received so far.
+
+    ``loaded`` is None if the slice is already initialized, and so accepts no rows.
+    """
 
     loaded: Count | None
 
 
 @message(89)
 class LoadRows(RequestMessage[LoadRowsReply]):
-    """Add records to those that the next `Restore` of a slice will install.
+    """Send rows of a checkpoint to an uninitialized slice. A later `Restore` makes them visible.
 
-    They are ignored unless ``offset`` is the number of rows that the store has received.
+    The rows are ignored unless ``offset`` equals the number of rows that the store has received, so a
+    retry is harmless.
     """
 
     table: str

@@ -1,8 +1,8 @@
-"""The sparse optimizers, on the records of the rows that have a gradient.
+"""The sparse optimizers, which update only the records of rows that have a gradient.
 
-They run in NumPy: a table stays in host memory, and gathering its rows costs more than this
-arithmetic. Every operation is correctly rounded and confined to one row, so a result depends neither
-on the CPU nor on which rows are updated together.
+They run in NumPy, because a sparse table stays in host memory, and gathering its rows costs more than
+the arithmetic. Every operation is correctly rounded and confined to one row, so a result depends
+neither on the CPU nor on which rows are updated together.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _F = np.float32
 
 
 def new_records(spec: RowsSpec, keys: Keys) -> Floats:
-    """Return the records that rows start with, float32 [n, width]."""
+    """Return the initial weights and optimizer state of new rows, float32 [n, width]."""
     records, dim, optimizer = np.zeros((len(keys), spec.width), _F), spec.dim, spec.optimizer
     records[:, :dim] = initial_rows(spec, keys)
     if optimizer.initial_accumulator:
@@ -29,7 +29,7 @@ def new_records(spec: RowsSpec, keys: Keys) -> Floats:
 
 
 def warm_records(spec: RowsSpec, block: RowBlock) -> Floats:
-    """Return the records of rows that start from given weights, float32 [n, width]."""
+    """Return the initial records, float32 [n, width], of rows that start from a block's weights."""
     records, dim, optimizer = new_records(spec, block.keys), spec.dim, spec.optimizer
     records[:, :dim] = weights = block.values
     if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, 0, 0)):
@@ -40,7 +40,10 @@ def warm_records(spec: RowsSpec, block: RowBlock) -> Floats:
 
 
 def optimize(spec: RowsSpec, records: Floats, gradient: Floats, rate: float, step: int) -> None:
-    """Take one step in place. An overflow leaves NaN or infinity, without a warning.
+    """Apply one optimizer step to ``records`` in place.
+
+    An overflow leaves NaN or infinity in the records without a warning, so the caller must check
+    them.
 
     Args:
         spec: The sparse table.
@@ -77,7 +80,7 @@ def optimize(spec: RowsSpec, records: Floats, gradient: Floats, rate: float, ste
 
 
 def _adam(spec: RowsSpec, state: list[Floats], gradient: Floats) -> Floats:
-    """Update both moments; return the step before the rate and the bias correction."""
+    """Update Adam's two moments, and return the update without learning rate or bias correction."""
     first, second = (moment.copy() for moment in state)
     first += (gradient - first) * _F(1 - spec.optimizer.beta1)
     second += (gradient * gradient - second) * _F(1 - spec.optimizer.beta2)

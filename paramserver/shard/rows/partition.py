@@ -1,7 +1,8 @@
-"""One replica's rows of one slice, with their recent versions. No I/O.
+"""The rows that one replica holds of one slice, with their recent versions. No I/O.
 
-Rows are updated in place. Each update leaves an undo log, the records as they were before, from which
-readers reconstruct an earlier version, and a redo log, which is all that backups are sent.
+Rows are updated in place, and each update leaves two logs. The *undo log* has the changed records as
+they were before, so that readers can reconstruct an earlier version. The *redo log* has the new
+records, and is what the backups receive.
 """
 
 from __future__ import annotations
@@ -22,35 +23,53 @@ from paramserver.shard.rows.index import Slots
 from paramserver.shard.rows.store import Mask, RowStore, is_absent
 
 COUNTER_WIDTH = 2
-"""The columns of a candidate's record: its number of sightings, and a stamp."""
+"""The number of columns in an admission counter, which tracks a key that has no row yet.
+
+The columns are the number of updates that contained the key, and the `stamp` of the last such update.
+"""
 STAMP_MASK, STAMP_EXPONENT = (1 << 28) - 1, 3 << 28
-"""A stamp is an update count in the low bits of a record's last column, which stays a normal float."""
+"""The bit layout of a *stamp*, the update count at which a record was last written.
+
+The count is stored in the low 28 bits of the record's last column. The high bits are fixed, so that
+the column is always a normal float32 and never NaN.
+"""
 MAX_BACKLOG_BYTES = 64 << 20
-"""The most bytes of logs that a slice keeps only for its successor, which else gets a snapshot."""
+"""The maximum bytes of logs that a slice keeps only because its successor may lack them.
+
+A successor that falls further behind is sent a snapshot.
+"""
 MIN_SWEEP, SWEEP_RATE = 256, 8
-"""The slots that an update examines for expired rows: a minimum, and how many per row it writes."""
+"""How many slots an update examines for expired rows.
+
+It examines ``MIN_SWEEP`` slots, plus ``SWEEP_RATE`` for each row that it writes.
+"""
 
 
 def store_widths(spec: TableSpec) -> list[int]:
-    """Return the columns of each store: the sparse tables, then their admission counters."""
+    """Return the number of columns in each of a slice's row stores.
+
+    There is one store for each sparse table, followed by a store of admission counters for each
+    sparse table whose ``admit_after`` is above 1.
+    """
     tables = [rows for _, rows in spec.sparse_tables]
     return [t.width for t in tables] + [COUNTER_WIDTH for t in tables if t.admit_after > 1]
 
 
 def stamp(records: Floats, n: int) -> None:
-    """Note in records that they were written by the update that brought the count to ``n``."""
+    """Store the update count ``n`` in the last column of records, as the time of their last write."""
     records.view(np.uint32)[:, -1] = n & STAMP_MASK | STAMP_EXPONENT
 
 
 def ages(records: Floats, n: int) -> Slots:
-    """Return the updates that have passed since stamped records were written, at count ``n``."""
+    """Return the number of updates since each record was stamped, given the current count ``n``."""
     return (n - records.view(np.uint32)[:, -1].astype(np.intp)) & STAMP_MASK
 
 
 def lacks_row(spec: RowsSpec, records: Floats, n: int, grace: int = 0) -> Mask:
-    """Mark the records at update count ``n`` that are absent, or had expired ``grace`` updates before.
+    """Return a mask of the records that are absent or expired at update count ``n``.
 
-    Expiry is decided here, so it does not matter when each replica frees an expired row.
+    With ``grace``, a record counts as expired only that many updates later. Readers and updates
+    decide expiry with this function, so results do not depend on when a replica frees an expired row.
     """
     absent = is_absent(records)
     if spec.expire_after is None:
@@ -59,14 +78,14 @@ def lacks_row(spec: RowsSpec, records: Floats, n: int, grace: int = 0) -> Mask:
 
 
 class RowMemory:
-    """The memory of all rows on one shard, in primaries and backups.
+    """Accounts for the memory of all rows on one shard, in primaries and in backups.
 
     Args:
         shard: The shard's name, for errors.
         limit: ``cluster.shard_memory`` in bytes.
 
     Attributes:
-        dense: The bytes that the shard's dense weights take of the limit.
+        dense: The bytes of the shard's dense weights, which count against the same limit.
     """
 
     def __init__(self, shard: str = "this shard", limit: float = math.inf) -> None:
@@ -81,9 +100,11 @@ class RowMemory:
         return self.dense + sum([partition.nbytes for partition in self.partitions])
 
     def has_room(self, size: int, *, margin: float = 0.0) -> bool:
-        """Return True if new rows of ``size`` bytes fit in the limit and this fraction more.
+        """Return True if ``size`` bytes of new rows fit in ``limit * (1 + margin)``.
 
-        Tentative replicas do not count: they are refused instead, once `used` reaches the limit.
+        The rows of joining replicas and of arriving snapshots are not counted, so that they cannot
+        make a push fail. Instead, a joining replica's snapshot is refused once `used` reaches the
+        limit.
         """
         if not size:
             return True
@@ -159,21 +180,24 @@ class RowPartition:
 
     @property
     def table_bytes(self) -> list[int]:
-        """The part of `nbytes` of each sparse table, with its counters."""
+        """The bytes of each sparse table, including its admission counters. They add up to `nbytes`."""
         sizes = iter([len(store) * store.row_bytes for store in self.stores])
         rows = [next(sizes) for _ in self.tables]
         pairs = zip(rows, self.tables, strict=True)
         return [size + (next(sizes) if table.admit_after > 1 else 0) for size, table in pairs]
 
     def read(self, store: int, keys: Keys, n: int) -> Floats:
-        """Return the records of ascending keys at update count ``n``, which `log` must reach."""
+        """Return the records of ascending ``keys`` as they were at update count ``n``.
+
+        `log` must still contain all updates since then.
+        """
         records = self.stores[store].take(self.stores[store].find(keys))
         for age in range(1, self.n - n + 1):
             _undo(keys, records, self.log[-age].before[store])
         return records
 
     def load(self, store: int, block: RowBlock) -> None:
-        """Store records from a snapshot or a checkpoint; raises like `RowStore.reserve`."""
+        """Store records from a snapshot or a checkpoint, or raise `OutOfMemory`."""
         self.stores[store].write(block, self.stores[store].find(block.keys))
 
     def restore(self, n: int, undo: Sequence[Sequence[RowBlock]] = ()) -> None:
@@ -221,7 +245,7 @@ class RowPartition:
         self.stores[index].sweep(slots, lambda records: ages(records, self.n) >= age)
 
     def trim(self, readable: int, unacknowledged: int) -> None:
-        """Shorten the log.
+        """Drop the oldest entries of `log` that neither readers nor the successor need.
 
         Args:
             readable: The number of latest updates that readers may have to undo.
@@ -236,23 +260,24 @@ class RowPartition:
         """Keep the current version readable, without copying it, until the snapshot is released.
 
         Args:
-            undone: The number of latest updates in `log` that the snapshot's reader may undo. Rows that
-                have expired in those are part of the snapshot.
+            undone: The number of latest updates in `log` that the snapshot's reader may undo. Rows
+                that expired during these updates are still part of the snapshot.
         """
         self.snapshots.append(RowSnapshot(self, undone))
         return self.snapshots[-1]
 
 
 class RowSnapshot:
-    """The rows of a partition at update count ``n``; see `paramserver.shard.rows.scan`.
+    """A pinned version of a partition's rows, at update count ``n``.
 
-    It keeps the old record of each row that changes until the next snapshot is taken. So it never
-    outgrows the partition, and the many snapshots with which a checkpoint begins cost no more than
-    one.
+    Pinning copies nothing. Instead, the newest snapshot saves the old record of each row that an
+    update changes, and an older snapshot also consults the records that newer snapshots saved. So the
+    many snapshots with which a checkpoint begins cost about as much as one.
+    `paramserver.shard.rows.scan` reads a whole snapshot.
 
     Attributes:
         sizes: The number of records in each store, including expired ones that were not freed yet.
-        expired_at: The update count at which the rows that it leaves out had expired.
+        expired_at: The snapshot leaves out the rows that had expired by this update count.
     """
 
     def __init__(self, partition: RowPartition, undone: int) -> None:
@@ -263,7 +288,10 @@ class RowSnapshot:
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
 
     def record(self, before: Sequence[RowBlock]) -> None:
-        """Add the undo log of a later update. Blocks of similar size merge, as in an LSM tree."""
+        """Save the undo log of an update that was applied after this snapshot was pinned.
+
+        Blocks of similar size are merged, as in an LSM tree, so that a read has few blocks to search.
+        """
         for blocks, block in zip(self._undo, before, strict=True):
             blocks.append(block)
             first, size = len(blocks) - 1, len(block.keys)
@@ -278,13 +306,20 @@ class RowSnapshot:
         return [block for one in snapshots[snapshots.index(self) :] for block in one._undo[store]]
 
     def keys(self, store: int) -> Keys:
-        """Return a new array with the keys of all pinned rows, and others: repeated, in no order."""
+        """Return a new array that contains the key of every pinned row of a store.
+
+        The array is unsorted, and may also contain duplicates and keys that have no row in this
+        snapshot.
+        """
         changed = [block.keys for block in self._changes(store)]
         keys = self.partition.stores[store].keys()
         return np.concatenate([keys, *changed]) if changed else keys
 
     def read(self, store: int, keys: Keys) -> RowBlock:
-        """Return the pinned records of those ascending distinct keys that have a row."""
+        """Return the pinned records of ``keys``, leaving out the keys that have no row.
+
+        ``keys`` must be distinct and ascending.
+        """
         partition = self.partition
         records = partition.read(store, keys, partition.n)
         for block in reversed(self._changes(store)):
@@ -310,7 +345,10 @@ class RowSnapshot:
 
 
 def _undo(keys: Keys, records: Floats, before: RowBlock) -> None:
-    """Replace the records of those ascending keys that an undo log has."""
+    """Overwrite ``records`` with their old values wherever the undo log ``before`` has their key.
+
+    ``keys`` are the keys of ``records``, in ascending order.
+    """
     if len(keys):
         start, stop = before.keys.searchsorted(keys[0]), before.keys.searchsorted(keys[-1], "right")
         changed, values = before.part(int(start), int(stop))

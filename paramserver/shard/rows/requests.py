@@ -54,7 +54,7 @@ def parse_pull(
 
     Raises:
         BadMessage, Rejected: The request does not match the table, or its reply would be too large.
-        StepNotOpen: A failover has undone the step before a worker's.
+        StepNotOpen: A slice has not reached the worker's step, because a failover has undone a step.
     """
     counts = zip(message.counts, _dims(table, message.counts), strict=True)
     if sum([count * (KEY_BYTES + 4 * dim) for count, dim in counts]) > MAX_PULL_BYTES:
@@ -77,7 +77,9 @@ def pull(
     keys: Sequence[Rows],
     uncommitted: bool,
 ) -> tuple[list[SliceVersion], list[memoryview]]:
-    """Return the version of each slice, and the weights of each sparse table that has keys.
+    """Answer a `PullRows`: return the slices' versions and the requested weights.
+
+    The weights are one buffer for each sparse table of which the request has keys.
 
     Raises:
         ShardFull: A worker's open step would add rows that do not fit.

@@ -1,4 +1,4 @@
-"""Reads all pinned rows in key order, in chunks between which the event loop serves requests."""
+"""Reads all pinned rows in key order, yielding to the event loop after each chunk of rows."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from paramserver.config.spec.rows import KEY_BYTES, Keys, RowBlock
 from paramserver.shard.rows.partition import RowSnapshot
 
 CHUNK_BYTES = 2 << 20
-"""The size of a chunk; reading one takes about 10 ms."""
+"""The bytes of rows that are read at a time, which takes about 10 ms."""
 MAX_INLINE_SORT = 1 << 16
 
 
 async def read_pinned(snapshot: RowSnapshot, store: int) -> AsyncGenerator[RowBlock]:
-    """Yield the pinned records of a store as blocks that are not empty, in ascending order.
+    """Yield all pinned records of a store in ascending order of keys, as non-empty blocks.
 
-    The result depends only on the version, not on the replica. It holds 8 bytes per row meanwhile.
+    Every replica yields the same records for the same version. The generator holds the sorted keys in
+    memory, which takes 8 bytes per row.
     """
     keys, rows = await sorted_keys(snapshot, store), chunk_rows(snapshot.partition.widths[store])
     for start in range(0, len(keys), rows):
@@ -35,7 +36,10 @@ def chunk_rows(width: int) -> int:
 
 
 def sorted_keys(snapshot: RowSnapshot, store: int) -> asyncio.Future[Keys]:
-    """Return the ascending distinct keys of all pinned records of a store, and of some others."""
+    """Return a future of the sorted, distinct keys of a store's pinned records.
+
+    The result may also contain keys that have no row in the snapshot.
+    """
     loop, keys = asyncio.get_running_loop(), snapshot.keys(store)
     if len(keys) > MAX_INLINE_SORT:
         return loop.run_in_executor(None, _sorted_distinct, keys)

@@ -23,12 +23,12 @@ from paramserver.shard.rows.partition import RowSnapshot
 from paramserver.shard.rows.scan import chunk_rows, sorted_keys
 
 UNPIN_TIMEOUTS = 3
-"""Multiple of ``cluster.timeout`` after which a silent driver's rows are unpinned."""
+"""A snapshot's rows are unpinned if its driver is silent for this many times ``cluster.timeout``."""
 MAX_SNAPSHOTS = 64
 COUNTED_CHUNKS = 8
-"""The chunks that one `CountRows` examines."""
+"""The maximum number of chunks of keys that one `CountRows` request examines."""
 MIN_EXAMINED = 1024
-"""The fewest keys that `ReadRows` examines at a time; some may have no row."""
+"""The minimum number of keys that `ReadRows` examines at a time, since some keys may have no row."""
 
 
 @dataclass(slots=True)
@@ -42,7 +42,9 @@ class _PinnedTable:
 
 
 class RowSnapshotService:
-    """The pinned rows on one shard, by the name of their snapshot. They outlive a handoff.
+    """Holds one shard's pinned rows by snapshot name, and serves the requests that read them.
+
+    The rows stay readable even if their slice is handed off to another primary.
 
     Args:
         duration: Seconds after which rows are unpinned unless the driver asks to keep them.
@@ -58,7 +60,9 @@ class RowSnapshotService:
         return collect_handlers(self)
 
     def hold(self, name: str, table: tuple[str, int], slices: Mapping[int, RowSnapshot]) -> None:
-        """Take over the snapshots of a table's slices, replacing any earlier ones of those slices.
+        """Take ownership of the row snapshots of a table's slices, and keep them under ``name``.
+
+        A snapshot that is already kept for the same name and slice is released.
 
         Raises:
             NotReady: There are too many snapshots; the caller must release its own.
@@ -73,7 +77,7 @@ class RowSnapshotService:
         self._renew(name)
 
     def retain(self, tables: Collection[tuple[str, int]]) -> None:
-        """Unpin the rows of all tables but these, given by name and attempt."""
+        """Unpin the rows of every table that is not in ``tables``, which are (name, attempt) pairs."""
         for name, held in [*self._pinned.items()]:
             if held.table not in tables:
                 self._end(name)
@@ -98,7 +102,10 @@ class RowSnapshotService:
         return Response(PinnedRowsReply())
 
     def _snapshot(self, pinned: PinnedStore) -> RowSnapshot:
-        """Return a snapshot. Call it again after each wait, in which it may have been released."""
+        """Return the snapshot that ``pinned`` refers to, or raise `NotReady` if it has expired.
+
+        Call this again after every ``await``, because the snapshot may have been released meanwhile.
+        """
         held = self._pinned.get(pinned.snapshot)
         snapshot = held.slices.get(pinned.slice) if held is not None else None
         if snapshot is None or snapshot.n != pinned.updates:

@@ -1,7 +1,8 @@
-"""The records of one sparse table in one slice, by key. No I/O.
+"""Stores the records of one sparse table in one slice, by key. No I/O.
 
-A record is a float32 vector. One whose first value is NaN stands for "no row", in the store and in
-every block that is read from it or written to it. No stored weight is ever NaN.
+A record is a float32 vector that holds a row's weights and optimizer state. A record whose first
+value is NaN means "no row", both in the store and in every block that is read from it or written to
+it. This is unambiguous, because no stored weight is ever NaN.
 """
 
 from __future__ import annotations
@@ -23,27 +24,31 @@ from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
 Mask = npt.NDArray[np.bool_]
 
 INDEX_BYTES = 16
-"""The index's typical bytes per row; it takes from 10 to 20."""
+"""The estimated bytes per row of the hash index. The actual number is between 10 and 20."""
 MAX_SLOTS = (1 << 32) - 1
 MIN_MAPPED_BYTES = 1 << 20
 MIN_HUGE_PAGES_BYTES = 4 << 20
-"""From this size, an array asks for huge pages: random access is then limited by TLB misses."""
+"""The size from which an array asks for huge pages, because TLB misses would slow random access."""
 HUGE_PAGE_BYTES = 2 << 20
 MAX_UNUSED = 1 / 8
-"""The fraction of slots that may be unused before new rows search for them."""
+"""The fraction of slots that deleted rows may leave empty before new rows start to reuse them."""
 MAX_REMEMBERED_KEYS = 1 << 16
-"""The largest lookup that a store remembers, because a push often has the keys of the last pull."""
+"""The maximum number of keys for which a store caches its last lookup.
+
+The cache helps because a push often has the same keys as the pull before it.
+"""
 
 
 def is_absent(records: Floats) -> Mask:
-    """Mark the records, float32 [n, width], that stand for "no row"."""
+    """Return a mask of the records, float32 [n, width], that mean "no row"."""
     return np.isnan(records[:, 0])
 
 
 class _GrowingArray:
-    """An array whose first axis grows. A large one is remapped, not copied, where Linux can.
+    """An array that can grow along its first axis.
 
-    No view of ``array`` may be kept, or growing has to copy it.
+    On Linux, a large array grows by remapping its memory instead of copying it. That works only if no
+    view of ``array`` is alive, so callers must not keep one.
     """
 
     def __init__(self, dtype: npt.DTypeLike, *shape: int) -> None:
@@ -51,7 +56,7 @@ class _GrowingArray:
         self._memory: mmap.mmap | None = None
 
     def reserve(self, length: int, used: int) -> None:
-        """Grow to at least ``length``, keeping the first ``used`` items. Pages are touched later."""
+        """Grow the array to at least ``length`` items, keeping its first ``used`` items."""
         if length <= len(self.array):
             return
         dtype, shape = self.array.dtype, (max(length, 2 * used), *self.array.shape[1:])
@@ -88,9 +93,10 @@ def _view(memory: mmap.mmap, dtype: np.dtype[Any], shape: tuple[int, ...]) -> np
 
 
 class RowStore:
-    """Records of ``width`` float32 values by key. ``len`` is the number of rows.
+    """A hash map from keys to records of ``width`` float32 values. Its length is the number of rows.
 
-    Which slot a row gets depends on the history of this replica, and must never affect a result.
+    Each record is in a numbered *slot*. Which slot a row gets depends on the history of this replica,
+    so it must never affect a result.
     """
 
     def __init__(self, width: int) -> None:
@@ -112,7 +118,10 @@ class RowStore:
         return f"<RowStore of {self._rows} x {self.width} in {self._end} slots>"
 
     def find(self, keys: Keys) -> Slots:
-        """Return the slots of keys, read-only. They stay valid until the next `write`."""
+        """Return the slot of each key, or `MISSING` for a key that has no slot.
+
+        The caller must not modify the result, which is valid until the next `write`.
+        """
         if len(keys) > MAX_REMEMBERED_KEYS:
             return self._index.find(keys, self._keys.array)
         wanted = keys.tobytes()  # faster to compare than an array
@@ -125,11 +134,11 @@ class RowStore:
         return self._records.array.take(slots, axis=0)
 
     def keys(self) -> Keys:
-        """Return the keys of all rows, and of some deleted ones: distinct, in no order."""
+        """Return the distinct keys of all rows, unsorted. Keys of deleted rows may be included."""
         return self._keys.array[1 : self._end].copy()
 
     def reserve(self, count: int) -> None:
-        """Allocate what a `write` of ``count`` keys without a slot needs.
+        """Allocate room for ``count`` new keys, so that the `write` that adds them cannot fail.
 
         Raises:
             OutOfMemory: An allocation failed; no row was changed.
@@ -165,7 +174,8 @@ class RowStore:
         else:
             new = np.flatnonzero((slots == MISSING) & ~absent)
             self.reserve(len(new))
-            # First, so that none of them counts as unused. Those without a slot land in `MISSING`.
+            # Write the existing slots first, so that `_add` does not take one of them for unused.
+            # Records whose key has no slot land in the slot `MISSING`, which is then reset.
             put_rows(self._records.array, slots, records)
             self._records.array[MISSING] = np.nan
             if len(new):
@@ -182,7 +192,11 @@ class RowStore:
         self._reserved -= len(keys)
 
     def _unused_slots(self, count: int) -> Slots:
-        """Return up to ``count`` slots of deleted rows, if there are enough to search for."""
+        """Return up to ``count`` slots of deleted rows, for reuse.
+
+        The result is empty if so few slots are unused that a search is not worthwhile; see
+        `MAX_UNUSED`.
+        """
         slots = np.empty(0, np.intp)
         if self._end - 1 - self._rows <= MAX_UNUSED * self._end:
             return slots

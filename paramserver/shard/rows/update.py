@@ -1,6 +1,7 @@
 """Reads and updates the rows of several slices at once. No I/O.
 
-Only the index lookups are done slice by slice: NumPy's cost per call would otherwise dominate.
+Only the index lookups are done slice by slice. The arithmetic runs on the rows of all slices
+together, because NumPy's overhead per call would otherwise dominate.
 """
 
 from __future__ import annotations
@@ -59,12 +60,13 @@ def split_rows(rows: Sequence[RowBlock], indices: Sequence[int], slices: int) ->
 def read_rows(
     table: int, parts: Sequence[tuple[RowPartition, Keys, int]], *, zeros: bool
 ) -> tuple[Floats, int]:
-    """Read weights without storing a row.
+    """Read the weights of rows in one sparse table. Reading a key that has no row does not create one.
 
     Args:
         table: The position of the sparse table in `TableSpec.sparse_tables`.
         parts: Each slice's partition, its ascending keys, and the update count to read at.
-        zeros: True if a key without a row reads as zeros even where it would be admitted at once.
+        zeros: True to read a key without a row as zeros. Otherwise it reads as its initial value,
+            unless the table has admission counters.
 
     Returns:
         The weights of all keys in turn, float32 [n, dim], and the bytes that the missing rows need.
@@ -87,7 +89,7 @@ def read_rows(
 
 
 def missing_bytes(partition: RowPartition, rows: Rows) -> int:
-    """Return the bytes that the rows of a gradient need, as far as the partition lacks them."""
+    """Return the bytes needed to store the rows of a gradient that are new to the partition."""
     size = 0
     for store, block in zip(partition.stores, rows, strict=False):
         size += store.row_bytes * int(is_absent(store.take(store.find(block.keys))).sum())
@@ -111,7 +113,7 @@ class _Write(NamedTuple):
 
 
 class RowUpdate:
-    """The next update of some slices' rows. Nothing changes before `apply`.
+    """Computes the next update of the rows of several slices. No row changes until `apply` is called.
 
     Args:
         gradients: One entry per slice. No other update of these slices may come before `apply`.
@@ -193,7 +195,10 @@ class RowUpdate:
     def _admit(
         self, spec: RowsSpec, partition: RowPartition, counters: int, write: _Write
     ) -> _Write:
-        """Count a sighting of each key without a row; return the write without those not admitted."""
+        """Increment the admission counter of each key in ``write`` that has no row.
+
+        Returns ``write`` without the keys whose counter is still below ``admit_after``.
+        """
         store, n = partition.stores[counters], partition.n
         waiting = lacks_row(spec, write.before, n)
         keys = write.after.keys[waiting]
@@ -213,7 +218,7 @@ class RowUpdate:
         return _select(write, kept)
 
     def reserve(self) -> None:
-        """Allocate the new rows, so that `apply` cannot fail; raises like `RowStore.reserve`."""
+        """Allocate memory for the new rows so that `apply` cannot fail, or raise `OutOfMemory`."""
         for partition, writes in self._writes.items():
             for index, write in writes.items():
                 partition.stores[index].reserve(int(np.count_nonzero(write.slots == MISSING)))
@@ -231,7 +236,10 @@ def _select(write: _Write, which: Mask | Slots) -> _Write:
 
 
 def _forgetting_older_half(store: RowStore, counted: _Write, n: int) -> _Write:
-    """Add to a write of counters the deletion of the others whose age is the median or more."""
+    """Extend the write ``counted`` so that it also deletes the older half of the admission counters.
+
+    Among the counters that ``counted`` does not update, those of at least the median age are deleted.
+    """
     keys = store.keys()
     slots = np.arange(MISSING + 1, MISSING + 1 + len(keys))
     records = store.take(slots)

@@ -22,7 +22,10 @@ Coefficient = Annotated[float, Field(allow_inf_nan=False)]
 
 
 class Summand(NamedTuple):
-    """``coefficient * vector``, multiplied elementwise by the vector ``factor`` if that is set."""
+    """One term of a linear combination: ``coefficient * vector``.
+
+    If ``factor`` is set, the term is also multiplied elementwise by the vector with that ID.
+    """
 
     coefficient: Coefficient
     vector: VectorId

@@ -28,7 +28,10 @@ from paramserver_kernels.errors import NotFinite
 
 
 class ComputeWork(Work):
-    """Executes one `CombineVectors` request atomically on its slices. A retry creates no vectors again.
+    """Work that executes one `CombineVectors` request atomically on a shard's slices.
+
+    A retried request does not create its vectors again, but still returns its dot products and
+    output.
 
     Attributes:
         dots: Each slice's partial result of each dot product.

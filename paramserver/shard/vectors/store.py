@@ -19,9 +19,10 @@ WEIGHTS, GRADIENT = 0, 1
 MAX_VECTORS = 64
 """Maximum number of solver vectors per slice."""
 MAX_SLICE_BYTES, RESERVED_ARRAYS = Limits().body - (32 << 20), 4
-"""Maximum bytes of a slice with all its arrays, and how many of those arrays are not vectors.
+"""Limits that keep a slice with all its vectors small enough to be replicated in one frame.
 
-A replica receives a whole slice in one frame, possibly after 32 MiB of other slices.
+``MAX_SLICE_BYTES`` is the maximum size of all of a slice's arrays. It leaves 32 MiB of the frame for
+other slices. ``RESERVED_ARRAYS`` is the number of arrays set aside for the weights and other state.
 """
 
 
@@ -68,7 +69,9 @@ class Vectors:
         return self._vectors[number].array
 
     def open(self, owner: int) -> None:
-        """Give ownership to a client. A newer client discards all vectors except the gradient.
+        """Make the client ``owner`` the only one that may use the vectors.
+
+        If it is newer than the previous owner, all vectors except the gradient are discarded.
 
         Raises:
             Rejected: The client is older than the current owner.
@@ -113,7 +116,7 @@ class Vectors:
     # Replication
 
     def export(self, since: int) -> tuple[VectorsState, list[Floats]]:
-        """Return the metadata of all vectors, and the data of those from revision ``since`` on."""
+        """Return the metadata of all vectors, and the arrays created in revision ``since`` or later."""
         infos = [
             VectorInfo(number, vector.revision, included=vector.revision >= since)
             for number, vector in self._vectors.items()
@@ -130,7 +133,11 @@ class Vectors:
             raise Rejected(f"vectors {missing} are neither in the batch nor on this replica")
 
     def load(self, state: VectorsState, ranges: Sequence[Floats]) -> None:
-        """Replace the vectors with those in ``state``; ``ranges`` holds the included ones' data."""
+        """Replace the vectors with those that ``state`` lists.
+
+        ``ranges`` holds the arrays of the vectors marked as included. The others must already be
+        stored here.
+        """
         previous, received = self._vectors, iter(ranges)
         self._vectors = {
             number: Vector(next(received) if included else previous[number].array, revision)
