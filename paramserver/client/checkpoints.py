@@ -1,4 +1,4 @@
-"""A client's side of durable tables: it requests checkpoints, and waits for restores."""
+"""Requests checkpoints of durable tables, and waits until a table is restored from its checkpoint."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ from paramserver.errors import (
 from paramserver.shard.messages import CheckpointTable, CountUnloaded
 
 MAX_TRIES = 3
-"""Tries that a checkpoint gets even if they take longer than the timeout: each may be slow."""
+"""The minimum number of tries for a checkpoint, even if the time for retries has run out.
+
+A single try can take longer than the timeout.
+"""
 
 
 async def request_checkpoint(
@@ -33,11 +36,13 @@ async def request_checkpoint(
     leaving: PeerId | None = None,
     is_done: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Wait for a checkpoint that starts after this call, for as long as the shards work on it.
+    """Request a checkpoint that starts after this call, and wait until it is durable.
+
+    There is no overall time limit. The call waits for as long as the shards work on the checkpoint.
 
     Args:
         router: The table's router.
-        retry_for: Seconds after the first failure in which others are retried.
+        retry_for: Seconds, counted from the first failure, during which failed requests are retried.
         leaving: See `CheckpointTable`.
         is_done: Returns True if the checkpoint is no longer needed.
 
@@ -80,7 +85,9 @@ async def request_checkpoint(
 
 
 async def wait_until_loaded(router: Router) -> None:
-    """Wait until a durable table's primaries serve it, for as long as they load further slices.
+    """Wait until a durable table's primaries have loaded all its slices from the checkpoint.
+
+    The timeout starts over whenever the primaries make progress.
 
     Raises:
         BadCheckpoint: A file of the checkpoint is missing or corrupt.

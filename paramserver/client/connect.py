@@ -69,7 +69,7 @@ class Client:
         return f"<{type(self).__name__} {self._me} of cluster {self._cluster}: {self._maps!r}>"
 
     async def tables(self) -> dict[str, int]:
-        """Return the size in elements of each table in the cluster, by name; 0 for a sparse table."""
+        """Return the number of elements in each table, by name. A sparse table is listed with 0."""
         await self.cluster_map()
         await self._wait_for_restore()
         return {name: entry.spec.size for name, entry in self._maps.view.map.tables.items()}
@@ -94,7 +94,7 @@ class Client:
         return table
 
     async def open_sparse_table(self, name: str) -> SparseTableClient:
-        """Open an existing sparse table; like `open_table`, which is for all other tables."""
+        """Open an existing sparse table. Apart from the kind of table, it works like `open_table`."""
         table = await self._open_any(name)
         if table.size:
             raise UserError(f"table {name!r} is not sparse: call open_table()")
@@ -198,12 +198,12 @@ class Client:
             dim: The number of float32 weights in a row.
             optimizer: Applies pushed gradients: a `SparseOptimizer`, or the name of one. Defaults to
                 AdaGrad with learning rate 0.1.
-            init_scale: A new row is uniform between minus and plus this value; 0 gives zeros.
-            seed: With the id, it determines a row's initial value.
-            admit_after: An id gets a row in the push (in BSP, the step) that contains it for this many
-                times. Until then it reads as zeros, and its gradients are dropped.
-            max_candidates: The most ids whose sightings are counted, by default about four million.
-                Beyond that, those that were not seen for the longest time are forgotten.
+            init_scale: A new row's weights are drawn uniformly from ``[-init_scale, init_scale]``.
+            seed: Together with a row's id, the seed determines the row's initial weights.
+            admit_after: An id gets a row once this many pushes (in BSP, steps) have contained it.
+                Until then it reads as zeros, and its gradients are dropped.
+            max_candidates: The maximum number of ids that are counted toward ``admit_after``, by
+                default about four million. Beyond that, the least recently pushed ids are forgotten.
             expire_after: Delete a row once this many pushes (in BSP, steps) have not contained its id.
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP); see `SparseTableClient.push_microbatch`.
@@ -278,7 +278,11 @@ class Client:
         return table
 
     async def _roll_back(self, name: str, creation: int, deadline: float) -> None:
-        """Drop the table if the failed request ``creation`` created it; give up at ``deadline``."""
+        """Drop a table after a failed `create_table`, unless another request created it.
+
+        ``creation`` is the random ID of the failed request. Errors are ignored, and the attempt ends
+        at ``deadline``.
+        """
         with contextlib.suppress(ParamserverError):
             await retry_until(self._maps, deadline, self._maps.refresh)
             entry = self._maps.view.map.tables.get(name)
@@ -316,7 +320,7 @@ class Client:
         return find_table(self._maps.view.map, name)
 
     async def _wait_for_restore(self) -> None:
-        """Wait until the known cluster map lists the tables in the cluster's storage, if any."""
+        """Wait until the leader has added the tables in ``cluster.storage`` to the cluster map."""
         if not self._maps.view.map.restored:
             await self._ask_leader(AwaitRestore(), self._deadline())
 

@@ -83,7 +83,7 @@ class Operator(Client):
         return (await self._find(table)).storage is not None
 
     async def health(self) -> GetHealthReply:
-        """Return the cluster's problems, and what its shards hold of sparse tables."""
+        """Return the cluster's current problems, and the size of the sparse tables on its shards."""
         return await self._maps.request(GetHealth(), self._timeout)
 
     async def checkpoint(self, report: Callable[[str], None] = lambda _: None) -> str:
@@ -186,7 +186,7 @@ class Operator(Client):
             report: Called with a line of progress, at most every `POLL_INTERVAL` seconds.
 
         Returns:
-            What the peer had at the start, and at the end.
+            The peer's status at the start of the drain, and at its end.
 
         Raises:
             NotReady: No other shard can take the slices, or there was no progress.
@@ -216,7 +216,10 @@ class Operator(Client):
         return first, status
 
     async def _have_received(self, addresses: Sequence[str], most: dict[str, int]) -> bool:
-        """Return True if one of the shards has more slices than ``most``, which is updated."""
+        """Return True if any shard at ``addresses`` holds more slices than at the previous calls.
+
+        ``most`` maps each address to the highest count seen so far, and is updated in place.
+        """
         before = dict(most)
 
         async def count(address: str) -> None:
@@ -247,7 +250,7 @@ def _items_left(status: DrainStatus) -> int:
 
 
 def _describe(status: DrainStatus) -> str:
-    """List what a draining peer still has."""
+    """Describe the slices, scheduler replicas and worker that a draining peer still has."""
     parts = {
         pluralize(status.slices, "slice"): status.slices,
         pluralize(status.schedulers, "scheduler replica"): status.schedulers,

@@ -21,7 +21,7 @@ class PulledTable:
         versions: The update count of each slice, int64 [slices].
         steps: The BSP step of each slice, int64 [slices].
         committed: All BSP steps below this one were committed on every slice when it was pulled.
-        not_ready: Why the last pull has returned no weights, in the words of a shard.
+        not_ready: If the last pull returned no weights, the reason that a shard gave.
     """
 
     def __init__(self, spec: TableSpec) -> None:

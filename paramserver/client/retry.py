@@ -1,4 +1,4 @@
-"""Retries a request with backoff until a deadline, which progress extends."""
+"""Retries requests with exponential backoff, until a deadline that is extended by progress."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
 
 
 class Deadline:
-    """The end of an operation's retries: ``timeout`` seconds after its start or last progress."""
+    """The time at which an operation stops retrying.
+
+    It is ``timeout`` seconds after the operation started, or after the last call of `restart`.
+    """
 
     def __init__(self, timeout: float) -> None:
         self.timeout = timeout
@@ -38,7 +41,7 @@ class Deadline:
 
 
 class RetryState:
-    """Exponential backoff for one request, up to the ``deadline`` of its operation."""
+    """The backoff between the attempts of one request, which end at its operation's ``deadline``."""
 
     def __init__(
         self, source: MapSource, deadline: Deadline, record: Callable[[int], None] = lambda _: None
@@ -56,15 +59,20 @@ class RetryState:
         return max(self.deadline.remaining, 0.001)
 
     def restart(self) -> None:
-        """Start over with a deadline of its own, because the peer has replied "keep waiting".
+        """Give this request a fresh deadline and backoff, because its peer replied "keep waiting".
 
-        The operation's other requests keep theirs: their peers may be dead.
+        The shared deadline of the operation's other requests is not extended, because their peers may
+        be dead.
         """
         self.deadline = Deadline(self.deadline.timeout)
         self._backoff.reset()
 
     def on_progress(self, size: int) -> None:
-        """Restart the deadline, unless `MAX_FAILED_TRANSFERS` attempts have already failed midway."""
+        """Record that ``size`` more bytes were transferred, and restart the deadline.
+
+        Once `MAX_FAILED_TRANSFERS` attempts have failed midway, progress no longer restarts the
+        deadline. Otherwise a transfer that always breaks off would be retried forever.
+        """
         self._record(size)
         self._progressed = True
         if self._failed_transfers < MAX_FAILED_TRANSFERS:

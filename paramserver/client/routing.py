@@ -49,7 +49,11 @@ class SliceGroup:
 def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
 ) -> list[SliceGroup]:
-    """Group adjacent ``slices`` by primary, so that ``arrays`` arrays of a group fit in 16 MiB."""
+    """Divide ``slices`` into groups of adjacent slices that have the same primary.
+
+    Each group gets one request, which carries ``arrays`` float32 arrays of the group's size. A group
+    is ended before these would exceed `MAX_BODY_BYTES`.
+    """
     bounds, chains = entry.spec.bounds, entry.chains
     runs: list[list[int]] = []
     for index in slices:
@@ -103,11 +107,11 @@ class GroupCall:
 
     @property
     def refs(self) -> list[SliceRef]:
-        """The slices as a request refers to them: by index and chain version."""
+        """The index and chain version of each slice in the group, as a request lists them."""
         return [SliceRef(index, self.entry.chain_versions[index]) for index in self.group.indices]
 
     def part(self, array: Floats) -> memoryview:
-        """Return the bytes that the slices cover of ``array``, float32 [table size]."""
+        """Return the group's range of ``array``, float32 [table size], as bytes and without a copy."""
         return array[self.group.start : self.group.stop].data.cast("B")
 
     def request(
@@ -133,7 +137,11 @@ class GroupCall:
         )
 
     def raise_if_moved(self) -> None:
-        """Raise `Moved` if the slices' chains have changed: a deposed primary may go on replying."""
+        """Raise `Moved` if the newest cluster map has another chain version for any of the slices.
+
+        A caller that polls must check this, because a deposed primary may keep replying "keep
+        waiting".
+        """
         newest = self.router.entry.chain_versions
         if any(newest[index] != version for index, version in self.refs):
             raise Moved(f"the chains of table {self.router.table!r} have changed")
@@ -146,7 +154,8 @@ class Router:
         pool: Connections to the shards.
         source: Provides cluster maps.
         table: The table's name.
-        attempt: The ``attempt`` of the table's entry, which tells it from a later table of that name.
+        attempt: The ``attempt`` of the table's entry in the cluster map. It distinguishes the table
+            from a later table with the same name.
         timeout: Seconds that a request may go without progress.
         poller: Asks for a newer map while a request is slow.
         transferred: A byte count that grows while a slow request makes progress.
@@ -205,7 +214,10 @@ class Router:
             )
 
     def groups(self, slices: Collection[int] | None = None, arrays: int = 1) -> list[SliceGroup]:
-        """Group slices, by default all, in the newest map; see `group_slices` and `entry`."""
+        """Group ``slices``, or all slices, by their primaries in the newest cluster map.
+
+        See `group_slices` for ``arrays``, and `entry` for the errors.
+        """
         entry, members = self.entry, self.source.view.map.members
         if slices is not None and len(slices) < entry.slices:
             return group_slices(entry, members, sorted(slices), arrays)
@@ -214,7 +226,7 @@ class Router:
         return self._groups[arrays]
 
     async def wait_for_chain_version(self, chain_version: int) -> None:
-        """Wait until the table's chains are known at ``chain_version`` or newer.
+        """Wait for a cluster map in which the table's chain version is at least ``chain_version``.
 
         Raises:
             NotReady: No such cluster map arrived within the timeout.

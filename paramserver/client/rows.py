@@ -1,4 +1,7 @@
-"""Pulls rows, and lays out the rows of a push; shared by sparse tables and the workers of a run."""
+"""Pulls rows, and divides the rows of a push among requests.
+
+Both `SparseTableClient` and the workers of a run use this module.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,9 @@ from paramserver.errors import BadMessage, UserError
 from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 
 MAX_REQUEST_BYTES = 4 << 20
-"""Rows beyond this go in several requests, if they are in several slices: a shard updates rows on its
-event loop, where this many new ones take about 50 ms.
+"""The bytes of rows above which a push to several slices of one shard is split into more requests.
+
+A shard updates rows on its event loop, and this many bytes of new rows block it for about 50 ms.
 """
 
 
@@ -35,10 +39,11 @@ class PulledRows:
 async def pull_rows(
     router: Router, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool
 ) -> PulledRows:
-    """Pull the rows of ascending distinct ``keys``, given for each sparse table.
+    """Pull rows from a table's sparse tables.
 
-    See `PullRows` for the options. A large pull takes several requests per shard, between which an
-    asynchronous table may change.
+    ``keys`` has an array of distinct, ascending keys for each sparse table. See `PullRows` for the
+    options. A large pull takes several requests per shard, and an SSP or ASP table may change between
+    them.
 
     Raises:
         RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
@@ -79,10 +84,10 @@ async def pull_rows(
 
 
 class RowPayload:
-    """The gradients of rows in a push to a table of ``slices`` slices.
+    """The row gradients of one push, divided among the table's ``slices`` slices.
 
     Raises:
-        UserError: They are larger than `MAX_PUSH_BYTES`.
+        UserError: The gradients are larger than `MAX_PUSH_BYTES`.
     """
 
     def __init__(self, table: str, rows: Rows, slices: int) -> None:
@@ -104,7 +109,10 @@ class RowPayload:
         return [part for half in groups for part in self.split(half, bounds)]
 
     def of(self, group: SliceGroup) -> tuple[tuple[int, ...], list[memoryview]]:
-        """Return a group's number of rows in each sparse table, and their bytes."""
+        """Return the rows that belong to a group of slices, for one request.
+
+        The result is the number of rows in each sparse table, and the buffers for the request's body.
+        """
         first, last = group.indices[0], group.indices[-1]
         parts = [block.part(offsets[first], offsets[last + 1]) for block, offsets in self._rows]
         buffers = [buffer for part in parts if len(part.keys) for buffer in part.buffers()]

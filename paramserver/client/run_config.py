@@ -31,7 +31,8 @@ def get_run_config(
 ) -> dict[str, Any]:
     """Return the configuration that a run's peers receive, as ``paramserver config get`` does.
 
-    A cluster has it while the run is queued or in progress. Afterwards, see `Result.settings`.
+    The cluster keeps the configuration only while the run is queued or in progress. For a run that
+    has ended, use `Result.settings`.
 
     Args:
         run: The run's name. It may be omitted if the cluster has only one run.
@@ -58,7 +59,8 @@ def get_run_config(
     if join is None and config.cluster.zookeeper.address is None:
         raise UserError("paramserver.get_run_config: give zookeeper= or join=")
     secret = read_secret(config, join) if join is not None else b""
-    with ThreadPoolExecutor(1) as thread:  # this one may have a running event loop
+    # Use another thread, because the calling thread may already be running an event loop.
+    with ThreadPoolExecutor(1) as thread:
         return thread.submit(run_loop, read_run_config(config.cluster, join, secret, run)).result()
 
 

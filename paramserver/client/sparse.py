@@ -1,4 +1,4 @@
-"""The handle to a sparse table: rows that are addressed by any 64-bit id."""
+"""The handle to a sparse table, whose rows are addressed by arbitrary 64-bit ids."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ from paramserver_kernels.engine.magnitude import is_finite
 
 _NO_ELEMENTS = np.empty(0, np.float32)
 MAX_REMEMBERED_IDS = 1 << 18
-"""The most ids of a pull whose order is kept, so that their push need not sort them again."""
+"""The maximum number of ids for which a handle caches the sort order of its last pull.
+
+A push of the same ids then does not have to sort them again.
+"""
 
 
 def sparse_table_spec(
@@ -115,7 +118,7 @@ class SparseTableClient:
         return self._table.step
 
     async def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
-        """Pull the rows of ids. This never stores a row.
+        """Pull the rows with the given ids. Pulling an id that has no row does not create a row.
 
         Args:
             ids: Integers of any shape; they may repeat.

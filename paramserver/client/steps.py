@@ -26,20 +26,25 @@ from paramserver.shard.compression.slices import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, Subtree
 
 MAX_SUMS_BYTES = 64 * 1024 * 1024
-"""Sums of one slice that exceed this are sent in several requests, to stay below the frame limit."""
+"""The maximum bytes of partial sums in one request, which keeps it below the frame limit.
+
+If a push has more for one group of slices, its subtrees are divided among several requests.
+"""
 
 
 class PartialSum(NamedTuple):
     """The summed gradients of some microbatches of a BSP step.
 
     Attributes:
-        microbatches: A subtree; see `paramserver.config.spec.reduction`.
+        microbatches: The microbatches, which must form a subtree; see
+            `paramserver.config.spec.reduction`.
         examples: The number of examples in these microbatches.
-        values: Their sum, float32 [table size].
-        encoded: What is sent instead of ``values``, if the table has compression.
-        weight: The sum of their weights, added in the same order; None means ``examples``.
-        unused: The trainable elements to which none of them gave a gradient.
-        rows: Their sum for each sparse table, added in the same order.
+        values: The sum of their gradients, float32 [table size].
+        encoded: The compressed sum, which is sent instead of ``values`` if the table has compression.
+        weight: The sum of the microbatches' weights, added in the same order. None means
+            ``examples``.
+        unused: The trainable elements for which none of the microbatches has a gradient.
+        rows: The summed row gradients for each sparse table, added in the same order.
     """
 
     microbatches: Span
@@ -68,11 +73,28 @@ class StepOutcome:
 
 
 class _ReplyOutdated(Exception):
-    """A primary that has replied was replaced, and its successor may lack the sums."""
+    """Signals that a push must be sent again, because a primary that had replied was replaced.
+
+    Its reply came before the step was committed, so the new primary may lack the sums.
+    """
 
 
 class StepPush:
-    """One push of partial sums; `WorkerTable.push_sums` describes the arguments."""
+    """Sends one push of partial sums to all primaries, and waits for the BSP step to close.
+
+    Partial sums are not replicated, so the push must be sent again whenever a primary is replaced
+    before it has committed the step. As long as the push waits for any slice, this also applies to
+    primaries that have already sent an early reply. Otherwise two workers could wait for each other
+    forever.
+
+    For example, the primaries of slices X and Y both apply step 6, and die before committing it. Only
+    worker A got the early reply from X, and only worker B got the early reply from Y. So A sends its
+    sums to Y's new primary, which waits for B's sums, and B sends its sums to X's new primary, which
+    waits for A's. To break this cycle, A notices that X's chain version has changed and sends X its
+    sums again, and B does the same for Y.
+
+    See `WorkerTable.push_sums` for the arguments.
+    """
 
     def __init__(
         self,
@@ -121,10 +143,14 @@ class StepPush:
         self._committed: list[int] = []
         self._held = 0.0
         self.result = PushResult()
-        """The numbers of slices to which the push was new, and was a duplicate."""
+        """Counts the slices to which the push was new, and the slices that already had it."""
 
     async def send(self, *, bounded: bool) -> StepOutcome:
-        """Send the sums, and wait for the step: if ``bounded``, only for the timeout."""
+        """Send the sums, and wait until the step has closed on every slice.
+
+        If ``bounded`` is True, `DeadlineExceeded` is raised when the step is still open after the
+        router's timeout. Otherwise the wait lasts for as long as the primaries keep responding.
+        """
         self._bounded, message = bounded, self._message
         while True:
             try:
@@ -148,13 +174,19 @@ class StepPush:
         return StepOutcome(committed, held, self.result.duplicate)
 
     async def _round(self) -> float:
-        """Get a reply for every slice whose step is open; return how long the last one was held."""
+        """Send the request to every slice whose step is still open, and wait for the replies.
+
+        Returns the seconds for which the shard that replied last held the request.
+        """
         arrays = len(self._sums) or 1
         await self._router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
         return self._held
 
     async def _send_group(self, call: GroupCall) -> None:
-        """Send one primary its part of the sums, then poll it until the step closes or is measured."""
+        """Send one primary its part of the sums, and poll it until the step closes.
+
+        With global-norm clipping, polling also ends when the primary returns its sums of squares.
+        """
         group, retry, refs, held = call.group, call.retry, call.refs, 0.0
         while True:
             reply = await self._request(call, refs)
@@ -186,7 +218,7 @@ class StepPush:
                 self._into.record_versions(group.indices, reply.versions)
 
     async def _request(self, call: GroupCall, refs: list[SliceRef]) -> PushSumsReply:
-        """Send one request, with the sums unless this primary is known to have them."""
+        """Send one request to a primary. The sums are left out if the primary already has them."""
         group, retry, timeout = call.group, call.retry, self._router.timeout
         message = replace(self._message, slices=refs)
         body = [body_for(call, partial.encoded or partial.values) for partial in self._sums]

@@ -33,7 +33,10 @@ T = TypeVar("T")
 Handle = TypeVar("Handle", TableClient, SparseTableClient)
 
 GRACE_PERIOD = 5.0
-"""Seconds that the background thread gets beyond the timeout, to cancel a call, and to exit."""
+"""Seconds to wait for the background thread to cancel a call or to exit.
+
+The same margin is added to the client's timeout before the thread is checked for being blocked.
+"""
 
 
 class _ClientThread:
@@ -151,7 +154,7 @@ class _ClientThread:
 
 
 class _SyncHandle(Generic[Handle]):
-    """What the blocking handles to dense and to sparse tables have in common."""
+    """The base class of the blocking handles to dense tables and to sparse tables."""
 
     def __init__(self, client: SyncClient, table: Handle) -> None:
         self._client, self.name = client, table.name
@@ -289,7 +292,10 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
         return f"<SyncSparseTable {self.name!r}, dim={self.dim}>"
 
     def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
-        """Return the rows of ids, float32 [*ids.shape, dim]; see `SparseTableClient.pull`."""
+        """Pull the rows with the given ids, as float32 [*ids.shape, dim].
+
+        See `SparseTableClient.pull` for the arguments and errors.
+        """
         on_host = as_ids(self.name, ids)
         return self._client.call(self._table.pull(on_host, step=step, training=training))
 
@@ -301,7 +307,10 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
         scale: float = 1.0,
         learning_rate: float | None = None,
     ) -> PushResult:
-        """Apply gradients, [*ids.shape, dim], to the rows of ids; see `SparseTableClient.push`."""
+        """Push gradients of shape [*ids.shape, dim] to the rows with the given ids.
+
+        See `SparseTableClient.push` for the arguments and errors.
+        """
         on_host = as_ids(self.name, ids), as_array(self.name, "", gradients)
         return self._client.call(
             self._table.push(*on_host, scale=scale, learning_rate=learning_rate)
@@ -353,7 +362,7 @@ class SyncClient:
         return self._thread.call(work, self._timeout + GRACE_PERIOD)
 
     def tables(self) -> dict[str, int]:
-        """Return the size in elements of each table in the cluster, by name; 0 for a sparse table."""
+        """Return the number of elements in each table, by name. A sparse table is listed with 0."""
         return self.call(self._client.tables())
 
     def open_table(self, name: str) -> SyncTable:
@@ -411,7 +420,7 @@ class SyncClient:
         return SyncTable(self, self.call(creation))
 
     def open_sparse_table(self, name: str) -> SyncSparseTable:
-        """Open an existing sparse table; like `open_table`, which is for all other tables."""
+        """Open an existing sparse table. Apart from the kind of table, it works like `open_table`."""
         return SyncSparseTable(self, self.call(self._client.open_sparse_table(name)))
 
     def create_sparse_table(
@@ -459,7 +468,11 @@ class SyncClient:
 
 
 def _to_host(table: str, value: object) -> object:
-    """Copy device tensors to the host in the caller's thread, whose stream may still compute them."""
+    """Convert the tensors in ``value`` to NumPy arrays in host memory.
+
+    This must run in the caller's thread, because that thread's GPU stream may still be computing
+    them.
+    """
     return assemble(*split_value(table, value))
 
 

@@ -184,7 +184,8 @@ class TableClient:
             timeout: Seconds to wait for the weights to be ready.
             uncommitted: In BSP, do not wait until the previous step is replicated. A failover may
                 then undo it; see ``buffer.committed``.
-            approximate: Lets a run's worker pull a compressed difference to its last such pull.
+            approximate: True to let a run's worker pull a compressed approximation of the weights, if
+                the table has compression; see `paramserver.shard.compression.shadows`.
             slices: If given, only these slices are pulled.
 
         Returns:
@@ -224,7 +225,7 @@ class TableClient:
     def _request_weights(
         self, call: GroupCall, message: Pull, out: Floats, approximate: bool
     ) -> Awaitable[PullReply]:
-        """Pull a group of slices into its place in ``out``, float32 [size]."""
+        """Pull the weights of a group of slices into their range of ``out``, float32 [size]."""
         return call.request(message, into=[call.part(out)])
 
     async def pull_rows(
@@ -294,10 +295,13 @@ class TableClient:
         slices: Sequence[int] | None = None,
         rules: Callable[[], RoundRules] | None = None,
     ) -> PushResult:
-        """Like `push`, for callers in this package that have already checked the whole gradient.
+        """Push a gradient that the caller has already flattened and checked for NaN and infinity.
+
+        This is the internal form of `push`, which the workers of a run also use.
 
         Args:
-            values: The finite gradient: float32 [size], or in the table's compression.
+            values: The finite gradient, either as float32 [size] or compressed with the table's
+                codec.
             scale: See `push`.
             learning_rate: See `push`.
             rows: The finite gradients of the sparse tables, if the table has any.
@@ -319,12 +323,18 @@ class TableClient:
         sequence = self._sequence
         self._sequence += 1
         self._in_flight.add(sequence)
+        # The shards forget all pushes below this number, so it must not pass a push that may still be
+        # retried. With pushes 7 and 9 in flight and push 8 acknowledged, it is 7.
         acknowledged_below = min(self._in_flight)
         versions = computed_from or self._pulled or [0] * count
         sent: set[int] = set()
 
         async def send_part(call: GroupCall) -> PushReply:
-            """Send the push. If the shard has no record of this worker, resend it as a first try."""
+            """Send the push to one group of slices, and wait until it is committed there.
+
+            If the shard has expired this worker's deduplication window, a push that was never sent
+            before is repeated with ``first`` set.
+            """
             group, chains = call.group, call.entry.chain_versions
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
@@ -347,7 +357,9 @@ class TableClient:
                 try:
                     reply = await call.request(message, [body_for(call, values), *buffers])
                     break
-                except ShardFull as error:  # the other shards' outcome must not be left open
+                # Raising now would cancel the requests to other shards, and leave their outcome
+                # unknown.
+                except ShardFull as error:
                     mask = int(error.detail["refused"], 16)
                     refusals.update({at: error.text for at in group.indices if mask >> at & 1})
                     return PushReply(True, 0, 0, 0)

@@ -90,9 +90,10 @@ def _collect(table: str, arrays: Arrays, value: Any, path: str, depth: int, know
 
 
 def _is_list(value: Any, known: object) -> bool:
-    """Return True for a list of arrays, and False for a single array, even if written as a list.
+    """Return True if ``value`` is a sequence of separate arrays, and False if it is a single array.
 
-    ``known`` is the table's structure at this path, if any.
+    A list of numbers counts as a single array, unless ``known`` says otherwise. ``known`` is the
+    table's structure at this path, or None if the table does not exist yet.
     """
     if isinstance(known, list):
         if not known or known[0] not in SEQUENCE_TAGS:

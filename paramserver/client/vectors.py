@@ -24,14 +24,20 @@ from paramserver.shard.vectors.messages import (
 )
 
 WEIGHTS, GRADIENT = "weights", "gradient"
-"""The predefined vectors: the table's weights and, in a solver run, the last step's summed gradient."""
+"""The names of the two predefined vectors.
+
+"weights" is the table's weights. In a solver's run, "gradient" is the last step's summed gradient.
+"""
 
 CLOSE_TIMEOUT = 2.0
 """Seconds that `TableVectors.close` waits for the shards to free the vectors."""
 
 PRODUCT = "*"
 Summands = Mapping[str, float]
-"""A linear combination: the coefficient of each vector by name. "a*b" is an elementwise product."""
+"""A linear combination, which maps the name of each vector to its coefficient.
+
+A name of the form "a*b" stands for the elementwise product of the vectors "a" and "b".
+"""
 
 
 class TableVectors:
@@ -119,6 +125,8 @@ class TableVectors:
         parts = await self._send(combinations, pairs)
         for name in drop:
             del self._ids[name]
+        # The shards free these vectors with the next request, because a retry of this request may
+        # still need them for its dot products.
         self._dropped = dropped_ids
         return [math.fsum(of_slices) for of_slices in zip(*parts, strict=True)]
 
