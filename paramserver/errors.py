@@ -104,7 +104,7 @@ class BadCheckpoint(UserError):
 
 
 class LockLost(UserError):
-    """Another driver has taken over a run, or its prefix in an object store."""
+    """Another driver has taken over this run, or the run's location in an object store."""
 
 
 class ClientClosed(UserError):
@@ -112,7 +112,7 @@ class ClientClosed(UserError):
 
 
 class NotReady(ParamserverError):
-    """The machine or the cluster is not ready: device, port, ZooKeeper, protocol version."""
+    """Something that the command needs is not available, such as a device, a port or the cluster."""
 
     exit_code = 3
 
@@ -130,7 +130,7 @@ class AuthenticationFailed(NotReady):
 
 
 class StorageFailed(NotReady):
-    """``cluster.storage`` is full or unreachable. What it held before is intact."""
+    """``cluster.storage`` is full or unreachable. The checkpoints that it already holds are intact."""
 
 
 class OutOfMemory(NotReady):
@@ -148,7 +148,7 @@ class Evicted(TryAgain):
 
 
 class Banned(Evicted):
-    """The worker was evicted for its own fault, or replaced by a restart, and must not rejoin."""
+    """The worker was evicted and must not rejoin, because it was at fault or has been restarted."""
 
 
 class SlicesLost(TryAgain):
@@ -184,7 +184,7 @@ class ConnectionLost(RequestFailed):
 
 
 class Unreachable(RequestFailed):
-    """No connection could be established; the request was not sent."""
+    """The peer did not receive the request, because no connection could be opened or kept open."""
 
 
 class Rejected(ParamserverError):
@@ -196,7 +196,11 @@ class Moved(Rejected):
 
 
 class NonFinite(Rejected):
-    """A push contains NaN or infinity, or would produce them; none of it was applied."""
+    """A gradient or an update contains NaN or infinity.
+
+    If the client detects this, it sends nothing. If a shard detects it, that shard keeps its weights,
+    but other shards may have applied their parts of the push.
+    """
 
 
 class Quarantined(Rejected):
@@ -213,15 +217,21 @@ class ShardFull(Rejected):
 
 
 class StaleSequence(Rejected):
-    """A push's sequence number is older than the deduplication window."""
+    """A request's sequence number is outside the window in which the shard can recognize retries."""
 
 
 class StepNotOpen(Rejected):
-    """A slice is at an earlier BSP step than the push, as after a failover; see ``detail``."""
+    """A request is for a BSP step that a slice has not reached, as happens after a failover.
+
+    ``detail["step"]`` is the step that the slice is at.
+    """
 
 
 class ShadowLost(Rejected):
-    """A shard lacks the version that a compressed pull starts from; the worker pulls in full."""
+    """A shard cannot answer a compressed pull with a difference to the weights that the worker holds.
+
+    The worker then pulls the weights in full.
+    """
 
 
 class WrongAttempt(Rejected):
@@ -237,11 +247,14 @@ class UnknownTable(Rejected):
 
 
 class RolledBack(UnknownTable):
-    """The table went back to its last checkpoint, so later pushes are lost: open it again."""
+    """The table was reset to its last checkpoint, so later pushes are lost. Open the table again."""
 
 
 class Fenced(Rejected):
-    """A leader or primary of an earlier term tried to write."""
+    """A write was rejected because the writer has been replaced.
+
+    The writer is a deposed leader, or a shard whose table has since been restored elsewhere.
+    """
 
 
 class BlobUnavailable(Rejected):

@@ -27,7 +27,7 @@ class DialMonitor:
     for its whole timeout.
 
     Args:
-        network: Does the work.
+        network: The network that makes the connections.
         clock: Returns monotonic seconds.
     """
 
@@ -62,7 +62,7 @@ class DialMonitor:
         return channel
 
     def unreachable(self) -> list[str]:
-        """Return the addresses that have accepted no connection for `REPORT_UNREACHABLE_AFTER` s."""
+        """Return the addresses that have been unreachable for `REPORT_UNREACHABLE_AFTER` seconds."""
         now = self._clock()
         self._forget_abandoned(now)
         return sorted(

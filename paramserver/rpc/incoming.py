@@ -120,6 +120,6 @@ class IncomingRequests:
             task.cancel()
 
     async def ended(self) -> None:
-        """Wait until all running handlers have finished, except the calling one."""
+        """Wait until all running handlers have finished, except a handler that calls this method."""
         tasks = self._tasks - {asyncio.current_task()}
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,4 +1,7 @@
-"""Requests from a peer to itself: no socket, no serialization, and at most one copy of a body."""
+"""Carries a peer's requests to itself, without a socket or serialization.
+
+A body is copied at most once.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +46,9 @@ class _Pending:
 class LoopbackChannel:
     """A `paramserver.rpc.network.Channel` to a handler in the same process.
 
-    Request bodies are copied into buffers from ``budget``, because the handler may retain them after
-    the request has ended; but see `RequestMessage.lends_body`. A synchronous response takes no
-    event loop iteration.
+    A request's body is copied into a buffer from ``budget``, because the handler may keep it after
+    the request has ended. A message class can avoid this copy with `RequestMessage.lends_body`. If
+    the handler responds synchronously, the reply is delivered without waiting for the event loop.
     """
 
     def __init__(self, me: Identity, handler: Handler, budget: ReceiveBudget) -> None:
@@ -156,7 +159,7 @@ class LoopbackChannel:
 
     @property
     def address(self) -> str:
-        """Empty, because there is no socket."""
+        """The remote address, which is always empty because this channel has no socket."""
         return ""
 
     def send_progress(self, progress: Progress, number: int) -> None:

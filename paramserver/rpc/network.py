@@ -94,9 +94,10 @@ class Listener(Protocol):
     """A server that is listening for requests."""
 
     async def announce(self, address: str) -> None:
-        """Also accept local processes over a faster transport, if one is available.
+        """Start accepting processes on this machine over a faster transport, if there is one.
 
-        ``address`` is the advertised address under which they look this listener up.
+        These processes find the listener by ``address``, the address that it advertises to the
+        cluster.
         """
 
     async def close(self, timeout: float) -> None:
@@ -108,7 +109,7 @@ class Network(Protocol):
 
     @property
     def traffic(self) -> Traffic:
-        """What this process has sent on all of its channels."""
+        """The number of frames and bytes that this process has sent on all of its channels."""
 
     async def connect(self, address: str, timeout: float) -> Channel:
         """Open a channel to ``address`` within ``timeout`` seconds.

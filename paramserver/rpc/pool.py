@@ -16,7 +16,7 @@ from paramserver.rpc.wire.registry import RequestMessage
 
 A = TypeVar("A")
 _Key = tuple[str, bool]
-"""An address, and True for its bulk connection."""
+"""Identifies a pooled connection by its address and a flag that is True for the bulk connection."""
 
 
 class ConnectionPool:
@@ -27,8 +27,8 @@ class ConnectionPool:
     the two. A message class can opt out with `paramserver.rpc.wire.registry.RequestMessage.control`.
 
     Attributes:
-        transfers: The times of the requests on bulk connections. A reply with a field ``held`` says
-            for how many seconds the handler waited for other requests, which do not count.
+        transfers: The durations of the requests on bulk connections. If a reply has a field ``held``,
+            the handler spent that many seconds waiting for other requests, and they are subtracted.
     """
 
     def __init__(self, network: Network) -> None:

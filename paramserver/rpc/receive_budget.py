@@ -17,7 +17,10 @@ ALIGNMENT = 128
 MIN_BUFFER_SIZE = 4096
 """Minimum size of a buffer, in bytes."""
 MAX_SMALL_BODY = 2048
-"""Bodies up to this many bytes are bounded by a connection's limit on requests in flight."""
+"""The size, in bytes, up to which a body is not charged to the budget.
+
+The limit on a connection's requests in flight already bounds the memory of such bodies.
+"""
 SIZE_CLASS_BITS = 3
 """Each power of two is divided into ``2 ** SIZE_CLASS_BITS`` buffer sizes."""
 IDLE_DIVISOR = 8
@@ -27,8 +30,10 @@ MAX_TRANSFER_TIME = 60.0
 QUOTA_DIVISOR = 2
 """A connection may hold ``total // QUOTA_DIVISOR`` bytes, or a single larger body."""
 MAX_READ_AHEAD = 32 << 20
-"""A connection that holds more bytes than this waits: reading faster than the handlers work would
-only fill memory."""
+"""The bytes of request bodies above which a connection stops reading further bodies.
+
+Reading faster than the handlers work would only fill memory.
+"""
 
 
 class RequestBody(abc.ABC):
@@ -51,7 +56,7 @@ class RequestBody(abc.ABC):
 
 
 class UnpooledBody(RequestBody):
-    """A body that the budget does not count: a small one, or one in its sender's memory."""
+    """A body that is not charged to the budget, because it is small or is in its sender's memory."""
 
     def release(self) -> None:
         """Do nothing: the buffer is not pooled."""
@@ -85,9 +90,9 @@ class ReceiveBuffer(RequestBody):
 
 
 class ReceiveQuota:
-    """One connection's account in a `ReceiveBudget`.
+    """Tracks the share of a `ReceiveBudget` that one connection holds.
 
-    ``wake`` is called when an `acquire` that returned None may succeed.
+    After `acquire` has returned None, ``wake`` is called when it is worth trying again.
     """
 
     def __init__(self, budget: ReceiveBudget, wake: Callable[[], None]) -> None:
@@ -95,7 +100,7 @@ class ReceiveQuota:
         self.wake = wake
         self.held = 0
         self.full = False
-        """True if the connection is at its quota and waits for its own buffers."""
+        """True if the connection has used up its quota, and must wait until it releases a buffer."""
 
     def __repr__(self) -> str:
         return f"<ReceiveQuota of {self.held} bytes in {self.budget!r}>"
@@ -124,7 +129,10 @@ class ReceiveBudget:
     def __init__(self, total: int = 1 << 30) -> None:
         self.total = total
         self.leaked: deque[tuple[ReceiveQuota, int]] = deque()
-        """Quota and size of buffers collected without release; appended from any thread."""
+        """The quota and size of each buffer that was garbage collected without being released.
+
+        Any thread may append to this queue.
+        """
         self._held = 0
         self._idle: dict[int, list[memoryview]] = {}
         self._idle_bytes = 0

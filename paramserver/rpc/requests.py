@@ -34,7 +34,7 @@ class Requester(Protocol):
 
     @property
     def address(self) -> str:
-        """Where the connection comes from: ``ip:port``, ``unix:…``, or empty without a socket."""
+        """The remote address as ``ip:port`` or ``unix:…``, or an empty string if there is no socket."""
 
     def send_progress(self, progress: Progress, number: int) -> None:
         """Report progress to request ``number``."""
@@ -50,6 +50,9 @@ class Requester(Protocol):
 @dataclass(slots=True)
 class Response:
     """A handler's response.
+
+    The body is sent without a copy, possibly long after the handler has returned. Its buffers must
+    stay unchanged until ``on_sent`` is called; see `paramserver.rpc.tcp.sender`.
 
     Attributes:
         message: The reply message.
@@ -135,8 +138,9 @@ class Request(Generic[M_co]):
         return self._sink if self._sink is not None else Discard(0)
 
     def retain_floats(self) -> Floats | None:
-        """Return the body as a float32 array that outlives the request, or None if that needs a
-        copy.
+        """Return the body as a float32 array that stays valid after the request has ended.
+
+        The result is None if the body's memory cannot be kept. The caller must then copy the body.
         """
         if not isinstance(self._sink, RequestBody):
             return None

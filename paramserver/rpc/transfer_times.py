@@ -1,7 +1,7 @@
-"""How long a process's recent transfers to each host took. No I/O.
+"""Measures how long a process's recent transfers to each host took. No I/O.
 
-A transfer is a request that sends or receives a body, such as a push, a pull or a batch of
-replication. `paramserver.monitor.health.slow_link` compares these times between hosts.
+A transfer is a request that sends or receives a body, such as a push, a pull or a replication batch.
+`paramserver.monitor.health.slow_link` compares these times between hosts.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pydantic import Field
 MEMORY = 30.0
 """Seconds after which a transfer's weight in the averages has fallen to 1/e."""
 MIN_WEIGHT = 0.1
-"""The total weight below which the transfers to a host are forgotten."""
+"""A host's transfers are forgotten once their exponentially decaying count falls below this value."""
 
 Amount = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
@@ -49,7 +49,10 @@ class TransferTimes:
         self._sums[key] = count + 1, total_seconds + max(seconds, 0.0), total_size + size
 
     def averages(self, now: float) -> tuple[Transfers, ...]:
-        """Age the sums to ``now`` (monotonic seconds), and return the averages. Call it regularly."""
+        """Decay the sums up to ``now``, in monotonic seconds, and return the current averages.
+
+        Call this regularly, because the sums decay only here.
+        """
         decay, self._decayed_at = math.exp((self._decayed_at - now) / MEMORY), now
         self._sums = {
             key: (decay * count, decay * seconds, decay * size)

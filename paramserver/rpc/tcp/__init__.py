@@ -1,18 +1,20 @@
-"""The transport over TCP and Unix sockets.
+"""The implementation of `paramserver.rpc.network` over TCP and Unix sockets.
 
-    network           implements `paramserver.rpc.network.Network`
-    dial              opens a connection
-    server            accepts connections
-    connection        handshake, requests and replies
-    pending           outgoing requests and their timeouts
-    frame_stream      frame I/O, backpressure and closing
-    liveness          detects dead connections
-    sender            zero-copy writes
-    tls/              mutual TLS on every TCP connection of a cluster with credentials
-    same_host         Unix sockets between local processes
-    shared_memory     large bodies between local processes
-    sockets           socket options and addresses
+The format of the bytes is defined in `paramserver.rpc.wire`. Start reading at `connection`.
+
+    network         implements `paramserver.rpc.network.Network`
+    dial            opens a connection
+    server          accepts connections
+    connection      runs the handshake, and multiplexes requests and replies
+    pending         tracks outgoing requests and their timeouts
+    frame_stream    reads and writes frames, applies backpressure, and closes the stream
+    liveness        detects dead connections
+    sender          writes frames without copying their bodies
+    tls/            encrypts every TCP connection of a cluster that has credentials
+    same_host       connects processes on one machine through Unix sockets
+    shared_memory   passes large bodies between processes on one machine
+    sockets         sets socket options, and formats addresses
 
 If a connection breaks or times out, `frame_stream` closes it, `pending` fails its requests with
-ConnectionLost, and the pool opens a new connection for the next request.
+`ConnectionLost`, and the pool opens a new connection for the next request.
 """

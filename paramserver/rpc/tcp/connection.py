@@ -81,7 +81,7 @@ from paramserver.rpc.wire.registry import RequestMessage, decode
 A = TypeVar("A")
 
 MAX_UNSENT = 64 << 20
-"""Backpressure: stop reading requests while more bytes of replies than this are unsent."""
+"""The bytes of unsent replies above which a connection stops reading requests."""
 MAX_IN_FLIGHT = 256
 """Maximum number of incoming requests served concurrently on one connection."""
 HANDSHAKE_TIMEOUT = 5.0
@@ -223,7 +223,9 @@ class Connection(FrameStream):
             self._receiver.open(self._limits)
             if self._tls is not None:
                 self._tls.authenticated = True
-                if self._unix:  # for both ends, as the binding has shown
+                # TLS on a Unix socket only checks the certificates. The channel binding has proved
+                # that the remote end is on a Unix socket too, so both ends now continue in plaintext.
+                if self._unix:
                     self._detach_tls()
             self._start_liveness_checks(
                 self._handshake.idle_timeout,
@@ -401,6 +403,10 @@ class Connection(FrameStream):
         If the request times out or is canceled while its body is only partly sent, the connection
         is aborted: the frame can be neither retracted nor finished from the caller's memory. A
         canceled request first waits up to `FLUSH_TIMEOUT` for the rest to be sent.
+
+        For example, a push of 16 MiB times out after 5 MiB, and its caller goes on to compute the
+        next gradient in the same buffer. Sending the other 11 MiB would deliver a mixture of two
+        gradients. The abort makes the shard discard the incomplete frame instead.
         """
         if self.closed:
             raise self._connection_error()

@@ -91,7 +91,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     @abc.abstractmethod
     def _negotiate_tls(self, tls: TlsSession) -> None:
-        """Handle bytes that arrived before ``tls`` is established; raises as `_receive` does."""
+        """Advance the TLS handshake with the bytes received so far.
+
+        It may raise the same errors as `_receive`, which close the stream.
+        """
 
     @abc.abstractmethod
     def _tls_error(self, error: ssl.SSLError) -> ParamserverError:
@@ -111,7 +114,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     @abc.abstractmethod
     def _report_progress(self, header: Header, size: int) -> None:
-        """Handle a tick in which ``size`` bytes arrived and a frame's body is still incomplete."""
+        """Report that ``size`` bytes arrived since the last liveness check, in the middle of a body.
+
+        ``header`` is the header of the frame whose body is still incomplete.
+        """
 
     @abc.abstractmethod
     def _can_read(self) -> bool:
@@ -196,7 +202,11 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._receiver.buffer_updated(len(rest))
 
     def _next_tls_frame(self, tls: TlsSession) -> Frame | None:
-        """Decrypt until a frame is complete. The rest stays encrypted, which is backpressure."""
+        """Decrypt received bytes until a frame is complete, and return it, or None if none is.
+
+        Later bytes stay encrypted in the session until the next call, so backpressure also works with
+        TLS.
+        """
         receiver = self._receiver
         if not tls.established:
             self._negotiate_tls(tls)
@@ -213,7 +223,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     def _process_frames(self) -> None:
         """Handle all complete frames, as far as backpressure allows.
 
-        A body that was waiting for memory always acquires it, so that it does not block the queue.
+        A body that is waiting for memory tries to acquire it even under backpressure. Otherwise this
+        connection would stay at the head of the budget's queue, and block the connections behind it.
         """
         if self.closed or not (self._reading or self._receiver.stalled or self._can_read()):
             return
@@ -320,7 +331,11 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._send(Pong(), _NONE, 0)
 
     def _close_unresponsive(self) -> None:
-        """Close after the idle timeout. `Unreachable` tells the remote end that a retry is safe."""
+        """Close the stream because the remote end has been silent for the idle timeout.
+
+        If this end is serving no request, it sends `Unreachable` as the reason. That tells the remote
+        end that its pending requests were never read, and can safely be sent again.
+        """
         silent = self._loop.time() - self.last_received
         text = f"no data from {self.address} for {silent:.1f} s, and no reply to a ping"
         self._close_with_error(ConnectionLost(text) if self._has_incoming() else Unreachable(text))

@@ -16,15 +16,21 @@ from enum import Enum, auto
 from paramserver.base.timing import IDLE_TIMEOUT_FRACTION, MIN_IDLE_TIMEOUT
 
 TICKS_PER_IDLE_TIMEOUT = 5
-"""Ticks per idle timeout: a partial one, one without data, and `PONG_TIMEOUT_TICKS`."""
+"""The number of liveness checks (ticks) in one idle timeout.
+
+The data stops during the first tick, the second tick sees no data and sends a ping, and the reply is
+then awaited for `PONG_TIMEOUT_TICKS`.
+"""
 PONG_TIMEOUT_TICKS = 3
 """Ticks to wait for the reply to a ping."""
 CLIENT_IDLE_TICKS, SERVER_IDLE_TICKS = 20, 25
-"""Ticks between pings on an idle connection; long, so that a thousand connections cost little.
-The server waits longer, so the client's ping serves both ends.
+"""The number of ticks between pings on an idle connection, for the client and for the server.
+
+The intervals are long, so that a thousand idle connections cost little. The server waits longer, so
+normally only the client pings, which shows both ends that the connection is alive.
 """
 WRITE_TIMEOUT_TICKS = 30
-"""Ticks for which the remote end may read none of the buffered bytes."""
+"""The number of ticks after which a connection is closed if the remote end reads nothing."""
 
 
 def idle_timeout_for(timeout: float) -> float:

@@ -53,9 +53,10 @@ class PendingRequest:
     reply_by: float
 
     def extend(self, size: int, now: float) -> None:
-        """Postpone the deadline by what ``size`` bytes take at `MIN_TRANSFER_RATE`.
+        """Postpone the deadline by the time that ``size`` bytes take at `MIN_TRANSFER_RATE`.
 
-        The deadline never moves beyond ``now + timeout`` (like ``MinRate`` in Apache's mod_reqtimeout).
+        The deadline never moves beyond ``now + timeout``. Apache's mod_reqtimeout does the same with
+        ``MinRate``.
         """
         self.deadline = min(self.deadline + size / MIN_TRANSFER_RATE, now + self.timeout)
         if self.on_progress is not None:
@@ -68,9 +69,11 @@ class PendingRequest:
 
 
 class PendingRequests:
-    """Pending requests by number. ``timeout_error`` builds the error for an expired request.
+    """The requests of one connection that are waiting for their replies, by request number.
 
-    A single timer, set to the earliest deadline, serves all of them: most finish long before.
+    One timer, set to the earliest deadline, serves all requests. That is cheaper than a timer for
+    each, because most requests finish long before their deadline. ``timeout_error`` builds the error
+    for a request that has timed out.
     """
 
     def __init__(
@@ -158,7 +161,10 @@ class PendingRequests:
         pending.future.set_result(decode(header.kind, frame.meta))
 
     def _extend(self, number: int, progress: Progress) -> None:
-        """Extend request ``number`` and, while it is uploading, the requests queued behind it."""
+        """Postpone the deadline of request ``number``, for which the remote end reported progress.
+
+        If its body is still being uploaded, the requests that are queued behind it are extended too.
+        """
         for other, pending in self._pending.items():
             behind = (other - number) % MAX_REQUEST_ID < MAX_REQUEST_ID // 2  # numbers wrap around
             if other == number or (progress.upload and behind):
@@ -166,10 +172,12 @@ class PendingRequests:
                 pending.reply_by = pending.deadline
 
     def extend_for_download(self, number: int, size: int) -> None:
-        """Extend request ``number``, whose reply is arriving, and those that may queue behind it.
+        """Postpone deadlines because ``size`` bytes of the reply to request ``number`` have arrived.
 
-        Replies come in any order. But a reply that was already overdue when request ``number``
-        started is not merely queued, so a stream of downloads cannot keep a stuck request alive.
+        Replies come in any order, so any other request's reply may be queued behind this reply, and
+        is given more time too. The exception is a request whose reply was already overdue when
+        request ``number`` started. Otherwise a stream of downloads could keep a stuck request alive
+        forever.
         """
         started = self._pending[number].started if number in self._pending else -math.inf
         for pending in self._pending.values():

@@ -3,6 +3,16 @@
 A transport may read a buffer after ``write`` has returned: uvloop, and asyncio since Python 3.12,
 keep references to bytes that the kernel did not accept at once. A frame's buffers are released when
 the kernel has accepted its last byte, or the connection is lost.
+
+So the transport owns a body from `Sender.write` until it calls ``on_sent``, which it does exactly
+once, even after an error. Until then, nobody may modify or reuse the body's memory. Otherwise the
+remote end could receive a mixture of old and new bytes, and would not notice on a connection without
+body checksums.
+
+For example, a shard answers a pull with 16 MiB of weights, of which the kernel accepts 4 MiB at once.
+A push then replaces these weights. The old array must not go back to the buffer pool, where the next
+update would overwrite the 12 MiB that are still unsent. So the shard pins the array, and unpins it in
+``on_sent``.
 """
 
 from __future__ import annotations

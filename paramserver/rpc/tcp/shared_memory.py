@@ -28,13 +28,20 @@ from paramserver.rpc.receive_budget import RequestBody
 SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
 REPLY_SEGMENT_SIZE = 17 << 20
-"""The same for its replies. They gain less: like the socket, shared memory copies them twice."""
+"""Size in bytes of the segment for a connection's replies.
+
+It is smaller than `SEGMENT_SIZE` because replies gain less from shared memory. A reply is copied into
+the segment and out again, which is as many copies as through the socket.
+"""
 MAX_PROCESS_SIZE = 1 << 30
 """Maximum bytes of shared memory that all connections of a process may allocate."""
 MAX_RETAINED_SIZE = SEGMENT_SIZE // 8
 """Largest body, in bytes, that a receiver may retain in shared memory instead of copying it."""
 BLOCK_SIZE = 128
-"""Alignment of bodies, and size of the header before each; its first byte is 1 while in use."""
+"""The alignment of bodies in a segment, and the size of the header that precedes each body.
+
+The header's first byte is 1 while the body is in use. The receiver sets it to 0 to free the body.
+"""
 
 _SHM_REF = struct.Struct("<QQ")
 SHM_REF_SIZE = _SHM_REF.size
@@ -70,7 +77,10 @@ class ShmWriter:
         self.close()
 
     def put(self, pieces: Sequence[memoryview], length: int) -> bytes | None:
-        """Copy a body of ``length`` bytes in; return its packed reference, or None if full."""
+        """Copy a body of ``length`` bytes into the segment, and return the reference to send instead.
+
+        The result is None if the segment has no room for the body.
+        """
         memory = self._memory
         held = self._held = [span for span in self._held if memory[span[0]]]
         needed = BLOCK_SIZE + -(-length // BLOCK_SIZE) * BLOCK_SIZE
@@ -90,7 +100,11 @@ class ShmWriter:
         return _SHM_REF.pack(start, length)
 
     def _allocate(self, end: int) -> bool:
-        """Allocate pages up to ``end``; return False on failure, since writing would then SIGBUS."""
+        """Allocate the segment's pages up to offset ``end``, and return False if that fails.
+
+        Pages are allocated before they are written, because a failure during a write would raise
+        SIGBUS.
+        """
         more = end - self._allocated
         if more > 0:
             if self.descriptor < 0 or ShmWriter.total_allocated + more > MAX_PROCESS_SIZE:

@@ -30,7 +30,10 @@ DTYPES = {
 _ARRAY_KEYS = {b"nd", b"type", b"kind", b"shape", b"data"}
 _SCALAR_KEYS = {b"nd", b"type", b"data"}
 _idle_packers: list[Any] = []
-"""Encoders whose buffers have not grown; creating one costs as much as encoding a small message."""
+"""A pool of reusable encoders, since creating one costs as much as encoding a small message.
+
+An encoder whose buffer has grown is not returned to the pool.
+"""
 
 
 def pack(value: object) -> bytes:

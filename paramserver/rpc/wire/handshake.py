@@ -47,7 +47,9 @@ class Identity:
 
 
 def channel_binding(server_certificate: bytes, *, unix: bool) -> bytes:
-    """Return what both ends of a TLS connection must agree on, after RFC 5929, section 4.
+    """Return the value that ties the handshake's proofs to one TLS session (RFC 5929, section 4).
+
+    Both ends compute it, and the handshake fails unless their values are equal.
 
     Args:
         server_certificate: The server's certificate, in DER.

@@ -87,10 +87,11 @@ class MemoryOpened:
 
 @message(PROGRESS)
 class Progress:
-    """Interim reply to any request: ``size`` more bytes were transferred, so keep waiting.
+    """An interim reply, which says that ``size`` more bytes were transferred for the request.
 
-    If ``upload`` is True they belong to the request's own body, and later requests on the
-    connection queue behind them. Otherwise the handler waits for them, as in replication.
+    The requester then keeps waiting. If ``upload`` is True, the bytes belong to the request's own
+    body, and later requests on the connection are queued behind them. Otherwise they belong to a
+    transfer that the handler is waiting for, such as replication.
     """
 
     size: Annotated[int, Field(ge=0)]

@@ -40,9 +40,9 @@ class BodySink(Protocol):
 
 
 class Discard:
-    """A sink for an unwanted body, which overwrites one small buffer repeatedly.
+    """A sink that throws a body away by reading it into the same small buffer again and again.
 
-    The checksum cannot be verified, so such a frame must be ignored.
+    The frame's checksum cannot be verified then, so the frame must be ignored.
     """
 
     __slots__ = ("views",)
@@ -177,7 +177,11 @@ class Receiver:
         return Frame(header, self._meta, sink)
 
     def forget(self, request: int) -> None:
-        """Discard the rest of the reply to ``request``, whose caller has taken its buffers back."""
+        """Discard the rest of the reply to ``request``, if that reply is being received.
+
+        The requester has stopped waiting and may reuse its buffers, so nothing more may be written to
+        them.
+        """
         header = self._header
         if (
             self._sink is not None

@@ -50,8 +50,11 @@ class RequestMessage(Generic[A_co]):
     """
 
     lends_body = False
-    """True if the sender leaves the body unchanged for as long as the handler may refer to it, even
-    after a failure. A handler in the same process then needs no copy."""
+    """True if a handler in the same process may use the sender's body without copying it.
+
+    The sender must then leave the body unchanged for as long as the handler may refer to it, even
+    after the request has failed.
+    """
 
     control = False
     """True if requests of this class use the control connection even when they have a body."""
@@ -76,7 +79,7 @@ class _MessageKind:
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 
 FAILURE, PROGRESS = 5, 10
-"""The kinds of the final reply and of the interim reply that are valid for every request."""
+"""The message kinds of the error reply and of the progress reply, which any request may receive."""
 
 _KINDS: dict[int, _MessageKind] = {}
 _NUMBERS: dict[type, int] = {}

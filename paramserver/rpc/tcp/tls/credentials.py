@@ -1,4 +1,7 @@
-"""A process's credentials: when they require TLS, their TLS contexts, and why TLS failed."""
+"""A process's credentials, which decide when TLS is required and provide the TLS contexts.
+
+This module also turns TLS failures into errors that tell the user what to fix.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ _SIGNATURE_FAILURE = 7
 
 
 class Contexts(NamedTuple):
-    """The TLS contexts of both roles, and the certificate that they present, in DER."""
+    """The client's and the server's TLS context, and the DER certificate that both present."""
 
     client: ssl.SSLContext
     server: ssl.SSLContext
@@ -36,7 +39,10 @@ class Contexts(NamedTuple):
 
 
 class Credentials:
-    """The cluster secret, the site's certificates, both or neither; see `load_credentials`."""
+    """What a process authenticates with: the cluster secret, the site's certificates, both or neither.
+
+    Use `load_credentials` to get the instance that all connections of the process share.
+    """
 
     def __init__(self, secret: bytes, tls: TlsConfig | None) -> None:
         self._secret = secret
@@ -51,7 +57,8 @@ class Credentials:
     def requires_tls(self, *, unix: bool) -> bool:
         """Return True if a connection must begin with a TLS handshake.
 
-        On a Unix socket, its only purpose is to check the site's certificates.
+        On a Unix socket, the handshake serves only to check the site's certificates, and plaintext
+        follows.
         """
         return self._site is not None or (bool(self._secret) and not unix)
 
@@ -71,7 +78,7 @@ class Credentials:
         return self._contexts
 
     def mode_mismatch(self, server: Identity) -> AuthenticationFailed:
-        """Return the error of ``server`` for a client that disagrees about using TLS."""
+        """Return the error with which ``server`` rejects a client when only one of them uses TLS."""
         if self._site is not None:
             return AuthenticationFailed(
                 f"{server} requires a certificate, and the client has none: set "
@@ -82,7 +89,7 @@ class Credentials:
     def rejection(
         self, error: ssl.SSLError, me: Identity, address: str
     ) -> AuthenticationFailed | None:
-        """Explain ``error`` if either end rejected the other's certificate; else return None."""
+        """Return an explanatory error if ``error`` means that a certificate was rejected, else None."""
         remote = f"the peer at {address}"
         if isinstance(error, ssl.SSLCertVerificationError):
             other_key = error.verify_code == _SIGNATURE_FAILURE
@@ -123,7 +130,7 @@ def describe(error: OSError) -> str:
 
 
 def _new_contexts(certificate: str) -> Contexts:
-    """Return contexts that demand TLS 1.3 and a certificate, and trust nobody yet."""
+    """Return contexts that require TLS 1.3 and a peer certificate. No authority is loaded yet."""
     client, server = (
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
@@ -151,7 +158,10 @@ def _derived_contexts(secret: bytes) -> Contexts:
 
 @contextlib.contextmanager
 def _private_file(text: str) -> Iterator[str]:
-    """Yield the path of a file with ``text``, in memory if possible: `ssl` loads keys by path."""
+    """Yield the path of a temporary file that contains ``text``, kept in memory if possible.
+
+    The `ssl` module can load a private key only from a file.
+    """
     with contextlib.ExitStack() as stack:
         if hasattr(os, "memfd_create"):
             descriptor = os.memfd_create("paramserver-tls", os.MFD_CLOEXEC)
@@ -164,7 +174,7 @@ def _private_file(text: str) -> Iterator[str]:
 
 
 def _file_versions(tls: TlsConfig) -> object:
-    """Return a value that changes whenever one of the files does."""
+    """Return a value that changes whenever the CA file, certificate file or key file changes."""
     try:
         found = [path.stat() for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
     except OSError:

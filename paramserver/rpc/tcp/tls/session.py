@@ -18,20 +18,24 @@ from collections.abc import Callable
 from paramserver.rpc.wire.receiver import HANDSHAKE_SCRATCH_SIZE
 
 CHUNK_SIZE = 112 << 10
-"""Bytes that are encrypted at once: seven records, which with their overhead fit in 128 KiB."""
+"""The bytes that are encrypted at once. They make seven TLS records, which fit in 128 KiB."""
 READ_SIZE = 256 << 10
-"""Bytes that are read from the socket at once.
+"""The maximum bytes that are read from the socket at once.
 
-Decrypting is the slower side. With room for two chunks, it needs half the turns of the event loop.
+Decrypting is slower than encrypting. Reading two chunks at a time halves the number of event loop
+iterations that the receiver needs.
 """
 MAX_BURST = 4 << 20
-"""Bytes that are encrypted before the event loop gets a turn."""
+"""The bytes that a session encrypts before it yields to the event loop."""
 
 _FIRST_RECORD_TYPES = (21, 22)  # alert and handshake; RFC 8446, section 5.1
 
 
 class _ReadBuffer(threading.local):
-    """One buffer serves all sessions of a thread, because each read is copied out at once."""
+    """The buffer into which all TLS sessions of a thread read from their sockets.
+
+    They can share it, because each session copies the bytes out immediately.
+    """
 
     def __init__(self) -> None:
         self.view = memoryview(bytearray(READ_SIZE))
@@ -41,9 +45,9 @@ _read_buffer = _ReadBuffer()
 
 
 class TlsSession:
-    """One end of a TLS connection; for writing, it has the methods of a transport.
+    """One end of a TLS connection. It has the write methods of an asyncio transport.
 
-    A server's session exists before `start`, to find out whether the client speaks TLS.
+    A server creates its session before it calls `start`, to find out whether the client speaks TLS.
 
     Args:
         transport: The raw transport, with a high-water mark of zero.
@@ -84,7 +88,7 @@ class TlsSession:
         return self._ssl.getpeercert(binary_form=True) or b""
 
     def start(self, context: ssl.SSLContext) -> None:
-        """Take the role of ``context``, client or server; call `do_handshake` next."""
+        """Begin TLS as the client or the server, depending on ``context``. Call `do_handshake` next."""
         server_side = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side)
 
@@ -116,10 +120,11 @@ class TlsSession:
     # Reading
 
     def get_buffer(self) -> memoryview:
-        """Return the buffer to read from the socket into.
+        """Return the buffer into which the socket's next bytes are to be read.
 
-        Bytes that are not decrypted yet count against its size. Under backpressure, the event loop
-        may read once for each frame that is consumed, so they would otherwise pile up.
+        The buffer shrinks by the number of received bytes that are not decrypted yet. Under
+        backpressure, the event loop may read once for each frame that is consumed, so these bytes
+        would otherwise pile up.
         """
         size = READ_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
         return _read_buffer.view[: max(size - self._incoming.pending, 1)]
@@ -164,8 +169,9 @@ class TlsSession:
     def write(self, data: bytes | memoryview) -> None:
         """Send ``data``, which must not change while `get_write_buffer_size` includes it.
 
-        Before the session is established, only the reason for closing is ever written. It is sent
-        as it is if the handshake has not begun, and dropped otherwise.
+        Before the session is established, the only data that is ever written is the reason for
+        closing the connection. It is sent in plaintext if the TLS handshake has not begun, and is
+        dropped otherwise.
         """
         if self._ssl is None:
             self._transport.write(data)
@@ -179,7 +185,7 @@ class TlsSession:
         return self._queued + min(self._transport.get_write_buffer_size(), self._last_chunk)
 
     def flush(self) -> None:
-        """Continue sending, because the transport's buffer has drained or a burst is over."""
+        """Resume sending after the transport's buffer has drained, or after a pause for `MAX_BURST`."""
         self._burst, self._resuming = 0, None
         self._send_queued()
         if self._closing and not self._queue:
