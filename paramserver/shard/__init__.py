@@ -2,7 +2,7 @@
 
 A shard does not decide which slices it holds (`paramserver.cluster` does), assign work to workers
 (`paramserver.scheduler`), or write files (`paramserver.checkpoint`). Start reading at `service`,
-which handles every request, and then read `slice`.
+which handles pulls and pushes, and then read `slice`.
 
     service, messages   the request handlers, and the requests and replies that they exchange
     replies             the conditions that replies wait for, and the building of replies

@@ -190,7 +190,7 @@ class DedupLog:
     def apply_entry(self, entry: DedupEntry, index: int) -> None:
         """Merge an entry from another replica's log for slice ``index``.
 
-        A replica must know the ID of a push exactly if its weights contain that push. Otherwise,
+        A replica must know a push's ID if and only if its weights contain that push. Otherwise,
         after a failover, it would apply a retry twice or drop a push that it lacks. So an entry
         always travels in the same batch as the weights that contain its push, and a snapshot carries
         all of `entries`.
@@ -246,7 +246,7 @@ class DedupLog:
     def evict(self, worker: PeerId) -> int:
         """Fence a worker incarnation, so that all its later pushes are rejected with `Evicted`.
 
-        An evicted worker may only be frozen or cut off, and may still have pushes on their way. In
+        An evicted worker may be merely frozen or cut off, and may still have pushes on their way. In
         SSP and ASP, the scheduler gives the worker's examples to another worker only after every
         primary has committed the eviction. Without this fence, both workers could apply gradients of
         the same examples, and the run would not count them as repeated.
