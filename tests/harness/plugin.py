@@ -89,9 +89,14 @@ def pytest_configure_node(node: Any) -> None:
     node.workerinput["seed"] = node.config.stash[SEED]
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """Return the worker count for ``-n auto``: cores plus one, because many tests mostly wait."""
-    return min(len(os.sched_getaffinity(0)) + 1, MAX_WORKERS)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Return one worker per core for ``-n logical``, and one more for ``-n auto``.
+
+    The extra worker pays off only if many tests wait for other processes, because every worker
+    collects all tests.
+    """
+    extra = config.option.numprocesses == "auto"
+    return min(len(os.sched_getaffinity(0)) + extra, MAX_WORKERS)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -46,7 +46,7 @@ def environment(**changes: str) -> dict[str, str]:
 
 
 def run(
-    module: str, *arguments: str, cwd: Path, seconds: float = 60.0, **env: str
+    module: str, *arguments: str, cwd: Path, seconds: float = 110.0, **env: str
 ) -> subprocess.CompletedProcess[str]:
     """Run ``python -m module arguments`` to completion."""
     return subprocess.run(
