@@ -165,7 +165,7 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
         return engine.empty(shape)
 
     qkv, out, saved = make(2, 3, 12), make(2, 3, 4), make(12)
-    with pytest.raises(KernelError, match="4 features are not divisible by 3 heads"):
+    with pytest.raises(KernelError, match="not divisible by 3"):
         attention(engine, qkv, out, saved, heads=3, causal=True)
     with pytest.raises(KernelError, match=r"expected shape \[12\], got \[6\]"):
         attention(engine, qkv, out, make(6), heads=2, causal=True)

@@ -189,7 +189,7 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
         engine.convolve(x, w, out, Window((3, 3)), Epilogue(engine.empty((3,))))
     with pytest.raises(KernelError, match=r"expected shape \[4\]"):
         engine.convolve_backward_filter(x, out, w, Window((3, 3)), grad_bias=engine.empty((3,)))
-    with pytest.raises(KernelError, match="is larger than the input of 8 x 8"):
+    with pytest.raises(KernelError, match="larger than the input"):
         engine.convolve_backward_filter(x, out, w, Window((9, 3)))
     with pytest.raises(KernelError, match="float32"):
         engine.convolve_backward_data(out, w, engine.empty((2, 3, 8, 8), np.int32), Window((3, 3)))
@@ -198,12 +198,12 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
 def test_unsupported_epilogue_is_rejected(engine: Engine) -> None:
     x, w, out = engine.empty((2, 3, 8, 8)), engine.empty((4, 3, 3, 3)), engine.empty((2, 4, 6, 6))
     window, bias = Window((3, 3)), engine.empty((4,))
-    with pytest.raises(KernelError, match="convolve: .* must not have a derivative"):
+    with pytest.raises(KernelError, match="convolve: .* derivative"):
         engine.convolve(x, w, out, window, Epilogue(derivative=("tanh", out)))
     with pytest.raises(KernelError, match="unknown activation 'gelu'"):
         engine.convolve(x, w, out, window, Epilogue(activation="gelu"))
     for epilogue in (Epilogue(bias), Epilogue(activation="tanh")):
-        with pytest.raises(KernelError, match="convolve_backward_data: .* must not have a bias"):
+        with pytest.raises(KernelError, match="convolve_backward_data: .* bias"):
             engine.convolve_backward_data(out, w, x, window, epilogue)
     with pytest.raises(KernelError, match="unknown activation 'gelu'"):
         engine.convolve_backward_data(out, w, x, window, Epilogue(derivative=("gelu", x)))

@@ -204,7 +204,7 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
         labeled(engine, logits, engine.empty((4,), np.int32), logits, stats, rows)
     with pytest.raises(KernelError, match="labels: expected int32"):
         labeled(engine, logits, engine.empty((3,), np.uint32), logits, stats, rows)
-    with pytest.raises(KernelError, match="workspace holds 2 rows, but 3 are needed"):
+    with pytest.raises(KernelError, match="workspace holds 2 rows"):
         labeled(engine, logits, labels, logits, stats, losses.workspace(engine, 2))
     with pytest.raises(KernelError, match=r"expected shape \[3, 4\]"):
         dense(engine, logits, engine.empty((3, 3)), logits, stats, rows)

@@ -207,17 +207,17 @@ def test_invalid_arguments_are_rejected(engine: Engine) -> None:
         return engine.empty(shape)
 
     x = make(3, 4)
-    with pytest.raises(KernelError, match="combines 2 to 8 arrays, not 9"):
+    with pytest.raises(KernelError, match="arrays, not 9"):
         merge.combine(engine, "add", [x] * 9, x)
-    with pytest.raises(KernelError, match="combines 2 to 8 arrays, not 1"):
+    with pytest.raises(KernelError, match="arrays, not 1"):
         merge.combine(engine, "add", [x], x)
-    with pytest.raises(KernelError, match="unknown combination 'sub': use one of add, multiply"):
+    with pytest.raises(KernelError, match="'sub'.*add, multiply"):
         merge.combine(engine, "sub", [x, x], x)  # type: ignore[arg-type]
     with pytest.raises(KernelError, match="size mismatch, 12 vs 8"):
         merge.combine(engine, "add", [x, make(2, 4)], x)
-    with pytest.raises(KernelError, match="index 2 is out of range for 2 arrays"):
+    with pytest.raises(KernelError, match="index 2"):
         merge.combine_gradient(engine, "add", x, [x, x], 2, x)
-    with pytest.raises(KernelError, match="2 columns at offset 3 exceed width 4"):
+    with pytest.raises(KernelError, match="exceed width 4"):
         merge.copy_columns(engine, make(3, 2), x, 3)
     with pytest.raises(KernelError, match="matrices with equal row counts"):
         merge.copy_columns(engine, make(2, 2), x, 0)

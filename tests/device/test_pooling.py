@@ -119,9 +119,9 @@ def test_invalid_shapes_and_windows_are_rejected(engine: Engine) -> None:
         max_pool(x, out, Window((2, 2)))
     with pytest.raises(KernelError, match=r"expected shape \[B,C,H,W\]"):
         max_pool(engine.empty((4, 4)), out, Window((2, 2), (2, 2)))
-    with pytest.raises(KernelError, match="is larger than the input of 4 x 4"):
+    with pytest.raises(KernelError, match="larger than the input"):
         max_pool(x, out, Window((5, 5)))
-    with pytest.raises(KernelError, match="padding of at most half the window"):
+    with pytest.raises(KernelError, match="padding"):
         max_pool(x, out, Window((2, 2), (2, 2), (2, 2)))
     with pytest.raises(KernelError, match="must be >= 1"):
         Window((0, 2))

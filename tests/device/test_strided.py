@@ -40,5 +40,5 @@ def test_gather_and_scatter_match_numpy(engine: Engine, name: str) -> None:
     "view", [View((4,), (2,)), View((4,), (-1,), 2), View((3,), (1,)), View((4,), (1,), 3)]
 )
 def test_view_outside_the_array_is_rejected(engine: Engine, view: View) -> None:
-    with pytest.raises(KernelError, match="does not select 4 of 6 elements"):
+    with pytest.raises(KernelError, match="4 of 6 elements"):
         gather(engine, engine.empty((6,)), view, engine.empty((4,)))

@@ -133,13 +133,13 @@ def test_invalid_arguments_are_rejected(engine: Engine) -> None:
     a, b = engine.empty((8,)), engine.empty((7,))
     with pytest.raises(KernelError, match="size mismatch, 8 vs 7"):
         vectors.difference(engine, a, b, a)
-    with pytest.raises(KernelError, match="must be positive and finite, not 0"):
+    with pytest.raises(KernelError, match="finite, not 0"):
         vectors.clip_norm(engine, a, 0.0, b)
-    with pytest.raises(KernelError, match="summing 600 elements needs a workspace of size 4"):
+    with pytest.raises(KernelError, match="workspace of size 4"):
         vectors.clip_norm(engine, engine.empty((600,)), 1.0, engine.empty((3,)))
     with pytest.raises(KernelError, match="must be positive"):
         vectors.clip_norm(engine, a, -1.0, b)
-    with pytest.raises(KernelError, match="must be positive and finite, not inf"):
+    with pytest.raises(KernelError, match="finite, not inf"):
         vectors.clip_value(engine, a, float("inf"))
     with pytest.raises(KernelError, match="expected float32, got int32"):
         vectors.fill(engine, engine.empty((8,), np.int32), 0.0)

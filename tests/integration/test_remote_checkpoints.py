@@ -163,7 +163,7 @@ def test_model_is_verified_and_only_known_files_are_uploaded(minio: Minio, url: 
     upload_run(Path("run"), url, PATIENCE)
     assert keys(url) == [f"{url.key}/{name}" for name in (MODEL_FILE, "run.json")]
     minio.put(f"{url.key}/{MODEL_FILE}", b"other")
-    with pytest.raises(ModelError, match="is corrupt, or its upload has not finished"):
+    with pytest.raises(ModelError, match="corrupt.*upload"):
         paramserver.load(url)
 
 

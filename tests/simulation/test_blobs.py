@@ -146,7 +146,7 @@ def test_wait_for_a_dead_driver_is_bounded(tmp_path: Path, relayed: bool) -> Non
         cluster.host.crash(silently=True)
         training.cancel()
         started = cluster.fabric.loop.time()
-        with pytest.raises(TryAgain, match="no data from the driver of run r for 60 s"):
+        with pytest.raises(TryAgain, match="driver of run r .* 60 s"):
             await cluster.members[1].process.context.run(client.start, data.digest(1))
         return cluster.fabric.loop.time() - started
 

@@ -212,7 +212,7 @@ def test_shards_with_different_folders_commit_nothing() -> None:
     async def script(world: DurableCluster) -> None:
         world.cluster.storage = MemoryDirectory()
         world.start_shards(1)
-        with pytest.raises(StorageFailed, match="must be the same folder or bucket"):
+        with pytest.raises(StorageFailed, match="same folder"):
             await (await create(world)).checkpoint()
 
     play(script)

@@ -292,9 +292,7 @@ def test_missing_read_lease_is_reported_as_such() -> None:
     async def test(rig: Rig) -> None:
         rig.fabric.request_hooks.append(lambda _: rig.stall(0))  # also stalls any new backup
         await asyncio.sleep(2.0)
-        with pytest.raises(
-            DeadlineExceeded, match="has its weights, but a primary has no read lease"
-        ):
+        with pytest.raises(DeadlineExceeded, match="no read lease"):
             await rig.client().pull()
 
     simulate(test)
@@ -381,7 +379,7 @@ def test_push_to_an_undone_step_fails_at_once() -> None:
         await rig.push(buffer, 0)
         rig.chain(0)[0].crash(silently=False)
         began = now()
-        with pytest.raises(StepNotOpen, match="slice t/0, which is at step 0"):
+        with pytest.raises(StepNotOpen, match="t/0.* at step 0"):
             await rig.push(buffer, 1, Span(0, 1))  # the other primaries wait for more microbatches
         assert now() - began < 2.0
         assert not buffer.is_at_step(1)

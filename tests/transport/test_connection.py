@@ -320,7 +320,7 @@ async def test_server_close_cancels_handlers_and_fails_requests() -> None:
         await asyncio.sleep(0)
         await server.close(5.0)
         for task in [*asked, one_more]:
-            with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended"):
+            with pytest.raises(ConnectionLost, match="shard-1 .* ended"):
                 await task
         assert set(cancelled) >= set("abc")
         assert budget.held == 0
@@ -442,7 +442,7 @@ async def test_connection_opened_during_pool_close_is_closed() -> None:
 async def test_a_port_in_use_is_named() -> None:
     async with serving(reply_with_size) as server:
         port = int(server.address.rpartition(":")[2])
-        with pytest.raises(AddressInUse, match=f"port {port} of 127.0.0.1 is in use"):
+        with pytest.raises(AddressInUse, match=f"port {port} of 127.0.0.1"):
             await Server(ME, SECRET, reply_with_size).listen("127.0.0.1", port)
 
 

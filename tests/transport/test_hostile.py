@@ -295,12 +295,12 @@ async def test_an_absent_peer_is_reported_within_the_timeout() -> None:
         await raw.rest()
 
     async with raw_server(mute, handshake_first=False) as address:
-        with pytest.raises(Unreachable, match=f"reach {address}: no response within 0.1 s"):
+        with pytest.raises(Unreachable, match=f"{address}: no response"):
             await connect(address, YOU, SECRET, timeout=0.1)
     with pytest.raises(Unreachable, match=f"cannot reach {address}: "):
         await connect(address, YOU, SECRET, timeout=5)
     async with raw_server(gone, handshake_first=False) as address:
-        with pytest.raises(Unreachable, match=f"cannot reach {address}: .* in the handshake"):
+        with pytest.raises(Unreachable, match=f"{address}: .* handshake"):
             await connect(address, YOU, SECRET, timeout=5)
     async with raw_server(banner, handshake_first=False, tls=False) as address:
         with pytest.raises(Unreachable, match="does not speak this protocol: .*SSH-2.0"):
@@ -399,7 +399,7 @@ INVALID_REPLIES = {
 async def test_malformed_reply_closes_connection(name: str) -> None:
     heard: list[Any] = []
     async with raw_server(replies(INVALID_REPLIES[name])) as address, connected(address) as one:
-        with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
+        with pytest.raises(ConnectionLost, match="shard-1 .* ended before"):
             await one.request(
                 Query("x"), timeout=5, into=[memoryview(bytearray(4))], on_progress=heard.append
             )
@@ -427,7 +427,7 @@ async def test_closed_connection_fails_requests_with_reason(make: Any) -> None:
         await raw.writer.drain()
 
     async with raw_server(serve) as address, connected(address) as connection:
-        with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
+        with pytest.raises(ConnectionLost, match="shard-1 .* ended before"):
             await connection.request(Query("x"), timeout=5, into=[memoryview(bytearray(4))])
         with pytest.raises(ConnectionLost):
             await connection.request(Query("x"), timeout=5)

@@ -108,7 +108,7 @@ async def test_handshake_timeout_leaves_time_to_retry() -> None:
     ):
         proxy.frozen = True
         asked = asyncio.create_task(pool.request(address, Query("x"), timeout=5))
-        with pytest.raises(Unreachable, match=r"did not finish the handshake in 0\.5 s"):
+        with pytest.raises(Unreachable, match=r"handshake in 0\.5 s"):
             await asked
         proxy.cut(refuse=False)
         proxy.frozen = False

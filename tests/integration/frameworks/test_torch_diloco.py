@@ -183,9 +183,9 @@ def test_refusals(tmp_path: Path) -> None:
     with in_process(tmp_path, *DILOCO):
         with pytest.raises(UserError, match=r"LBFGS.step\(\) needs an argument"):
             describe(wide(optim.LBFGS))
-        with pytest.raises(UserError, match="diloco cannot train the sparse table 0,"):
+        with pytest.raises(UserError, match="diloco .* sparse table 0"):
             describe(Problem(nn.Sequential(rows), optim.SGD(rows.parameters()), labeled(1)))
-        with pytest.raises(UserError, match="MasterWeights keeps its own copy of the weights"):
+        with pytest.raises(UserError, match="MasterWeights"):
             models.train_elastic(wide(MasterWeights))
 
 

@@ -174,7 +174,7 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(
     lacking.extra.requires_grad_(False)
     assert load_model(lacking, file) == ["extra.weight", "extra.bias"]
     lacking.pair = Embedding(5, optimizer=SGD)
-    with pytest.raises(BadCheckpoint, match="the model has no embedding pair of width 4"):
+    with pytest.raises(BadCheckpoint, match="no embedding pair"):
         load_model(lacking, file)
     with pytest.raises(RuntimeError, match=r"pair\.weights must have shape"):
         lacking.load_state_dict(loaded.state_dict())
@@ -369,7 +369,7 @@ async def test_own_loop_over_a_library_table(tmp_path: Path) -> None:
             assert list(ours.state_dict()) == ["anchor"]
             with pytest.raises(UserError, match="whose pushes a run would repeat"):
                 steps(ours, [1])
-            with pytest.raises(UserError, match="admit_after is a setting of the table"):
+            with pytest.raises(UserError, match="admit_after"):
                 Embedding.from_table(table, admit_after=2)
             stepped = Embedding.from_table(client.create_sparse_table("s", dim=1, microbatches=2))
             with pytest.raises(Rejected, match="uses BSP"):

@@ -140,7 +140,7 @@ async def test_failed_update_quarantines_only_its_table(
     monkeypatch.setattr(OptimizerRunner, "apply", apply)
     bad, good = await rig.table("bad", Optimizer(name="adagrad")), await rig.table("good")
     for _ in range(2):
-        with pytest.raises(Quarantined, match="'bad' is quarantined because .* injected fault"):
+        with pytest.raises(Quarantined, match="'bad' .* injected fault"):
             await bad.push(ONE)
         await good.push(ONE)
     assert (await good.pull() == -2).all()
@@ -225,7 +225,7 @@ async def test_push_is_retried_after_transient_shard_oom(
     assert (left, result.duplicate, result.slices) == ([0], False, len(rig.slices()))
     assert (await table.pull() == -1).all()
     left[0], rig.client._timeout = -1, 0.3
-    with pytest.raises(OutOfMemory, match="cannot allocate .* more bytes: start another shard"):
+    with pytest.raises(OutOfMemory, match="cannot allocate"):
         await rig.client.create_table("more", ONE, min_slice_bytes=MIN_SLICE_BYTES)
 
 

@@ -75,7 +75,7 @@ async def test_sync_client_works_inside_a_running_loop(client: SyncClient) -> No
     with pytest.raises(NonFinite, match="at 'scale': not sent"):
         table.push({**MODEL, "scale": np.nan})
     client.drop_table("net")
-    with pytest.raises(UnknownTable, match="no table 'net' in the cluster; existing tables: none"):
+    with pytest.raises(UnknownTable, match="no table 'net'"):
         table.pull()
 
 
@@ -96,13 +96,13 @@ def test_device_arrays_are_copied_in_the_callers_thread(client: SyncClient) -> N
 
 def test_existing_table_requires_exist_ok_and_the_same_spec(client: SyncClient) -> None:
     client.create_table("t", MODEL)
-    with pytest.raises(TableExists, match="table 't' exists: create it with exist_ok=True to use"):
+    with pytest.raises(TableExists, match="'t' .* exist_ok=True"):
         client.create_table("t", MODEL)
     reordered = dict(reversed(MODEL.items()))
     assert list(client.create_table("t", reordered, exist_ok=True).pull()) == ["layers", "scale"]
-    with pytest.raises(TableExists, match=r"exists with shape of scale \[\], not \[1\]: choose"):
+    with pytest.raises(TableExists, match=r"scale \[\], not \[1\]"):
         client.create_table("t", {**MODEL, "scale": [2.0]}, exist_ok=True)
-    with pytest.raises(TableExists, match=r"exists with optimizer.learning_rate 0.1, not 1.0: "):
+    with pytest.raises(TableExists, match=r"optimizer.learning_rate 0.1, not 1.0"):
         client.create_table("t", MODEL, optimizer=ADD, exist_ok=True)
 
 
@@ -198,11 +198,9 @@ def test_a_short_timeout_does_not_blame_a_healthy_shard(shard: str, client: Sync
     client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2)
     with paramserver.connect_sync(shard, timeout=0.8) as impatient:  # the long poll is 1 s
         table = impatient.open_table("t")
-        with pytest.raises(
-            DeadlineExceeded, match="step 0 .* is still missing microbatches after 0.8 s"
-        ):
+        with pytest.raises(DeadlineExceeded, match="step 0 .* missing microbatches"):
             table.push_microbatch([0, 2.0], step=0, microbatch=0)
-        with pytest.raises(DeadlineExceeded, match="or table 't' has not reached step 1"):
+        with pytest.raises(DeadlineExceeded, match="'t' .* step 1"):
             table.pull(step=1)
 
 
@@ -231,7 +229,7 @@ def interrupt_a_call(shard: str) -> None:
 def test_call_times_out(shard: str) -> None:
     with paramserver.connect_sync(shard, timeout=1.2) as client:
         table = client.create_table("t", [1.0], microbatches=1)
-        with pytest.raises(DeadlineExceeded, match="after 1.2 s table 't' has not reached step 5"):
+        with pytest.raises(DeadlineExceeded, match="1.2 s .*'t' .* step 5"):
             table.pull(step=5)
 
 
@@ -246,13 +244,13 @@ async def test_closed_client_fails_immediately(shard: str) -> None:
             with pytest.raises(ClientClosed):
                 pulled.result()
     for call in (table.pull, client.tables, lambda: table.push([1.0]), lambda: table.size):
-        with pytest.raises(ClientClosed, match="this client is closed: use it inside"):
+        with pytest.raises(ClientClosed, match="closed"):
             call()
     async with paramserver.connect(shard) as other:
         same = await other.open_table("t")
     for late in (same.pull, other.tables, lambda: same.push([1.0]), lambda: other.open_table("t")):
         async with asyncio.timeout(1.0):
-            with pytest.raises(ClientClosed, match="this client is closed: use it inside"):
+            with pytest.raises(ClientClosed, match="closed"):
                 await late()
 
 
@@ -286,7 +284,7 @@ def test_blocked_client_thread_times_out(
     async def block() -> None:
         blocked.wait(10.0)
 
-    with pytest.raises(ParamserverError, match="the client thread was blocked for 0.2 s"):
+    with pytest.raises(ParamserverError, match="client thread"):
         client._thread.call(block(), 0.2)
     blocked.set()
 

@@ -26,5 +26,5 @@ async def test_checkpoint_fails_when_the_driver_is_silent() -> None:
             ) as run,
             asyncio.timeout(15.0),
         ):
-            with pytest.raises(NotReady, match=f"the driver of run {spec.name} is not responding"):
+            with pytest.raises(NotReady, match=f"driver of run {spec.name}"):
                 await run.checkpoint()

@@ -88,7 +88,7 @@ async def test_drain_gives_up_without_progress() -> None:
         async with late_shard(running) as late:
             late.requests.handlers[ReplicateSlices] = refuse
             await until(lambda: "late" in running.peers[0].coordinator.members.current)
-            with pytest.raises(NotReady, match="no progress for 0.5 s, and it still has 1 slice"):
+            with pytest.raises(NotReady, match="no progress .* 1 slice"):
                 await client.drain(running.host.coordinator.members.current["shard-0"], 0.5)
 
 

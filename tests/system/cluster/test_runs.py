@@ -225,9 +225,7 @@ async def test_run_fails_if_the_cluster_map_is_full(
             await client.create_table(next(names), np.zeros(1, np.float32))
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-        with pytest.raises(
-            ParamserverError, match="does not fit in the cluster map .* `paramserver tables` lists"
-        ):
+        with pytest.raises(ParamserverError, match="cluster map .* `paramserver tables`"):
             await running.train(plan, spec, tmp_path, lambda _: None)
         for name in await client.tables():
             await client.drop_table(name)

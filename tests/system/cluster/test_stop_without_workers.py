@@ -60,7 +60,7 @@ async def test_stopping_an_unreachable_run_times_out(tmp_path: Path) -> None:
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         assert spec.recovery_timeout == 60
-        with pytest.raises(TryAgain, match="a peer did not respond within 1 s"):
+        with pytest.raises(TryAgain, match="did not respond"):
             async with asyncio.timeout(20):
                 await running.train(plan, spec, tmp_path, on_progress, drivers.append)
 

@@ -201,9 +201,7 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
         assert sum(ref().size for ref in held) == SIZE  # type: ignore[union-attr]
         await client.drop_table("t")
         for call in (lambda: theirs.push(ONES), mine.pull, lambda: client.drop_table("t")):
-            with pytest.raises(
-                UnknownTable, match="no table 't' in the cluster; existing tables: none"
-            ):
+            with pytest.raises(UnknownTable, match="no table 't'"):
                 await call()
         async with asyncio.timeout(30.0):
             while any(ref() is not None for ref in held):

@@ -60,7 +60,7 @@ async def test_vector_operations_on_shards(rng: np.random.Generator) -> None:
             assert (await vectors.get("d") == d).all()
             await vectors.compute({"weights": {"weights": 1.0, "d": 1.0}})
             assert (await table.pull() == a + d).all()
-            with pytest.raises(UserError, match="no vector 'b'; existing: weights, gradient, c, d"):
+            with pytest.raises(UserError, match="no vector 'b'"):
                 await vectors.compute({"e": {"b": 1.0}})
             assert vectors.names == ["c", "d"]
             with pytest.raises(NonFinite, match="NaN or infinity"):

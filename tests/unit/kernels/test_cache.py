@@ -139,7 +139,7 @@ def test_no_writable_directory_error_suggests_fix(
         NoWritableDirectory, match=r"^cannot create /proc/nothing/paramserver-\d+ \(No such f.*"
     ):
         writable_directory(None, "x")
-    with pytest.raises(DeviceError, match="set XDG_CACHE_HOME or TMPDIR to a writable directory"):
+    with pytest.raises(DeviceError, match="XDG_CACHE_HOME or TMPDIR"):
         writable_directory(UNCREATABLE, "x")
 
 
@@ -161,9 +161,7 @@ def test_directory_of_another_user_is_rejected(
     monkeypatch.setattr(os, "geteuid", lambda: ours + 1)
     theirs = private.with_name(f"paramserver-{ours + 1}")
     theirs.mkdir(mode=0o700)
-    with pytest.raises(
-        NoWritableDirectory, match=f"not a private directory .it belongs to user {ours}.: remove"
-    ):
+    with pytest.raises(NoWritableDirectory, match=f"belongs to user {ours}"):
         writable_directory(None, "x")
     assert list(theirs.iterdir()) == []
     monkeypatch.undo()

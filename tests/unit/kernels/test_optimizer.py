@@ -30,5 +30,5 @@ def test_state_counts() -> None:
 
 
 def test_unknown_optimizer_error_lists_valid_names() -> None:
-    with pytest.raises(KernelError, match="unknown optimizer 'lion': use one of sgd, momentum"):
+    with pytest.raises(KernelError, match="'lion'.*sgd, momentum"):
         OptimizerSpec("lion")

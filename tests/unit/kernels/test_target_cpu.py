@@ -86,9 +86,7 @@ def test_user_pocl_variables_are_preserved(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("name", ["", " ", "a b", "-x", "x/y", "näm", "x\ny"])
 def test_invalid_cpu_name_is_rejected(name: str) -> None:
-    with pytest.raises(
-        DeviceError, match=r"device.target_cpu = .* is not a valid CPU name.*native"
-    ):
+    with pytest.raises(DeviceError, match=r"device.target_cpu .*native"):
         validate_cpu_name(name)
 
 

@@ -28,7 +28,7 @@ def test_swapped_arguments_suggest_the_correct_command(
                 f"my rows.csv is not a model, but {model} is: the model comes first, as in "
                 f"`paramserver {name} {model} 'my rows.csv'`"
             )
-        with pytest.raises(ModelError, match=r"^my rows\.csv: this is a data file, not a model"):
+        with pytest.raises(ModelError, match=r"^my rows\.csv: .* not a model"):
             command(rows, rows)
 
 

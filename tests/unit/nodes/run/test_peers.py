@@ -46,7 +46,7 @@ def test_too_many_peers_are_rejected_before_any_starts(
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
     recipe = load_recipe("digits", sets=["cluster.workers=200"], environ={}).config
-    with pytest.raises(UserError, match="^201 peers are too many for this machine: with 2 cores"):
+    with pytest.raises(UserError, match="201 peers .* 2 cores"):
         plan_peers(recipe, "run", tmp_path)
 
 

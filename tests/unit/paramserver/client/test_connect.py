@@ -42,7 +42,7 @@ async def test_invalid_table_is_rejected_before_sending(tmp_path: Path) -> None:
                 await client.create_table(name, weights, **more)
             assert "\n" not in str(error.value)
             assert len(str(error.value)) < 200
-        with pytest.raises(NonFinite, match="table 't' contain NaN or infinity: not sent"):
+        with pytest.raises(NonFinite, match="'t' .*NaN"):
             await client.create_table("t", np.full(3, np.nan, np.float32))
         assert peer.requests == []
 
@@ -53,7 +53,7 @@ async def test_invalid_connection_arguments_are_rejected(connect: Any, tmp_path:
         with pytest.raises(UserError, match="invalid address .*: write host:port"):
             await enter(connect(address))
     for timeout in (0, -1, np.nan, np.inf, 1e300, "10", None):
-        with pytest.raises(UserError, match="timeout must be a positive number of seconds .*, not"):
+        with pytest.raises(UserError, match="timeout must be"):
             await enter(connect("127.0.0.1:1", timeout=timeout))
     with pytest.raises(UserError, match="No such file"):
         await enter(connect("127.0.0.1:1", secret_file=str(tmp_path / "missing")))

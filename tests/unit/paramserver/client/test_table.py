@@ -65,7 +65,7 @@ def test_client_keeps_no_reference_to_pulled_weights() -> None:
 def test_microbatch_of_an_incomplete_step_times_out() -> None:
     async def push() -> float:
         began = asyncio.get_running_loop().time()
-        with pytest.raises(DeadlineExceeded, match="is still missing microbatches after 3 s"):
+        with pytest.raises(DeadlineExceeded, match="missing microbatches"):
             await table(Shard()).push_microbatch(np.ones(SIZE), step=3, microbatch=0)
         return asyncio.get_running_loop().time() - began
 

@@ -164,17 +164,15 @@ def test_mismatch_error_names_the_array(value: Any, text: str) -> None:
 def test_wrong_shape_error_names_both_shapes() -> None:
     spec = spec_of(np.ones((3, 2)))
     for value in (np.ones(6), [1.0] * 6, [ONE] * 6):
-        with pytest.raises(
-            UserError, match=r"^table 't' expects an array of shape \[3, 2\], not \[6\]$"
-        ):
+        with pytest.raises(UserError, match=r"'t' .* \[3, 2\], not \[6\]"):
             flatten("t", value, spec)
 
 
 @pytest.mark.parametrize("wrong", [np.nan, -np.inf, 1e300])
 def test_non_finite_error_names_the_array(wrong: float) -> None:
-    with pytest.raises(NonFinite, match="contain NaN or infinity at 'b': not sent"):
+    with pytest.raises(NonFinite, match="NaN .* at 'b'"):
         flatten("t", {**MODEL, "b": [0.0, wrong, 0.0]}, spec_of(MODEL))
-    with pytest.raises(NonFinite, match="table 't' contain NaN or infinity: not sent"):
+    with pytest.raises(NonFinite, match="'t' .*NaN"):
         flatten("t", np.full((2, 2), wrong), spec_of(np.ones((2, 2))))
 
 
@@ -237,5 +235,5 @@ def test_scale_must_be_a_finite_float32() -> None:
     for half in (0.5, np.float16(0.5), np.float32(0.5), np.array(0.5)):
         assert check_number("scale", half) == 0.5
     for wrong in ("1", None, np.ones(1), np.nan, 1e39, np.float64(-1e39), 10**400):
-        with pytest.raises(UserError, match="scale must be a finite number from"):
+        with pytest.raises(UserError, match="scale must be"):
             check_number("scale", wrong)

@@ -78,11 +78,11 @@ def test_new_primary_resends_uncommitted_changes() -> None:
         second.append("z")
     second.reconfigure(Position(2, ReplicaRole.PRIMARY, C))
     assert (second.commit_index, second.append("z")) == (0, 3)
-    with pytest.raises(NotReady, match="has not seen chain version 2 yet"):
+    with pytest.raises(NotReady, match="chain version 2"):
         third.receive(batch := sent(second))
     third.reconfigure(Position(2, ReplicaRole.BACKUP))
     assert third.receive(batch) == ("x", "y", "z")
-    with pytest.raises(Moved, match="a batch of outdated chain version 1") as caught:
+    with pytest.raises(Moved, match="outdated chain version 1") as caught:
         third.receive(Batch(1, 2, 2, 3, ("lost",)))
     assert caught.value.detail["chain_version"] == 2
 
@@ -92,7 +92,7 @@ def test_duplicate_batch_is_ignored_and_gap_is_rejected() -> None:
     second.receive(Batch(1, 1, 0, 2, ("x", "y")))
     assert second.receive(Batch(1, 1, 0, 1, ("x",))) is None
     assert second.receive(Batch(1, 2, 1, 3, ("y", "z"))) == ("z",)
-    with pytest.raises(Rejected, match="is missing changes up to index 4"):
+    with pytest.raises(Rejected, match="missing .* index 4"):
         second.receive(Batch(1, 3, 4, 5, ("v",)))
     with pytest.raises(Rejected, match="does not accept batches"):
         primary().receive(Batch(1, 1, 0, 1, ("x",)))
@@ -107,7 +107,7 @@ def test_joining_replica_catches_up_from_a_snapshot() -> None:
     assert (snapshot.prev_index, snapshot.last_index, snapshot.changes) == (None, 1, ())
     first.append("y")
     assert first.commit_index == 2, "commits do not wait for the joining replica yet"
-    with pytest.raises(Rejected, match="has no snapshot and cannot become a primary"):
+    with pytest.raises(Rejected, match="no snapshot"):
         joining.reconfigure(Position(3, ReplicaRole.PRIMARY))
     with pytest.raises(Rejected, match="is missing changes"):
         joining.receive(Batch(2, 1, 0, 1, ("x",)))

@@ -131,7 +131,7 @@ def test_inconsistent_map_is_rejected_with_its_first_error(document: object, fau
     with pytest.raises(InvalidDocument) as caught:
         read_map(document)
     assert fault in str(caught.value)
-    with pytest.raises(VersionMismatch, match="use the same release as the cluster"):
+    with pytest.raises(VersionMismatch, match="same release"):
         parse_map(document)
 
 

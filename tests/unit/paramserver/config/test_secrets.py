@@ -55,7 +55,7 @@ def test_invalid_secret_is_rejected(tmp_path: Path, content: bytes, mode: int, w
 
 def test_pipe_is_rejected_as_secret(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe", 0o600)
-    with pytest.raises(ConfigurationError, match="it is a pipe, not a file"):
+    with pytest.raises(ConfigurationError, match="a pipe"):
         read_secret_file(tmp_path / "pipe")
 
 

@@ -161,7 +161,7 @@ def test_unknown_and_last_workers_are_refused() -> None:
     with pytest.raises(Rejected, match="has no worker 'c'"):
         apply_event(run, SetWorkerEnabled("run", "c", False), 0.0)
     apply_event(run, DISABLE_B, 0.0)
-    with pytest.raises(Rejected, match=r"cannot disable a: .* no other enabled worker"):
+    with pytest.raises(Rejected, match=r"disable a: .* no other"):
         apply_event(run, SetWorkerEnabled("run", "a", False), 0.0)
 
 

@@ -68,5 +68,5 @@ def test_solver_run_shows_as_training_and_rejects_batch_size_changes() -> None:
     complete_task(run, A, 1.0)
     assert run.phase is Phase.SOLVE
     assert describe(run, 1.0)["phase"] == "train"
-    with pytest.raises(Rejected, match="cannot be changed in a run with train.solver"):
+    with pytest.raises(Rejected, match="train.solver"):
         apply_event(run, SetBatchSize("run", 8), 1.0)

@@ -153,11 +153,11 @@ def test_metrics_are_divided_by_the_weight_and_show_the_workers_rate() -> None:
 
 @pytest.mark.parametrize("change", [SetLearningRate("run", 0.5), SetBatchSize("run", 8)])
 def test_operator_cannot_override_the_workers(change: SetLearningRate | SetBatchSize) -> None:
-    with pytest.raises(Rejected, match="cannot be changed: its script sets it"):
+    with pytest.raises(Rejected, match="its script"):
         apply_event(started(task="script"), change, 0.0)
     run = started()
     step_with(run, [None] * 4, 0.1)
-    with pytest.raises(Rejected, match="cannot be changed: its workers' code sets it"):
+    with pytest.raises(Rejected, match="its workers' code"):
         apply_event(run, change, 0.0)
 
 

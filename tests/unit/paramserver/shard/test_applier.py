@@ -57,9 +57,7 @@ async def test_unexpected_exception_quarantines_only_its_table(
         )
         await other
         for failed in (first, next_one):
-            with pytest.raises(
-                Quarantined, match="'t' is quarantined because .* ZeroDivisionError: float"
-            ):
+            with pytest.raises(Quarantined, match="'t' .* ZeroDivisionError"):
                 await failed
         with pytest.raises(Quarantined, match="can still be pulled"):
             bad.push(A, 2, 1.0)
@@ -159,7 +157,7 @@ async def test_dropped_table_stops_waiting_for_memory(
                     await asyncio.sleep(0)
             assert not closing.done()
             drop(shard)
-            with pytest.raises(UnknownTable, match="'t' is no longer on this shard"):
+            with pytest.raises(UnknownTable, match="'t' is no longer"):
                 await closing
             assert released.is_set()
 

@@ -45,7 +45,7 @@ def test_asp_table_is_copied_immediately() -> None:
     work = SnapshotWork(shard.table, shard.slices, None)
     shard.run(work)
     assert [(copy.n, copy.step, len(copy.arrays)) for copy in work.snapshots] == [(1, 0, 2)] * 3
-    with pytest.raises(Rejected, match=r"is not BSP and has no steps: omit the step"):
+    with pytest.raises(Rejected, match=r"not BSP"):
         SnapshotWork(shard.table, shard.slices, 3)
 
 

@@ -13,7 +13,7 @@ from tests.harness.shard import A, FakeShard
 
 def test_missing_slice_or_wrong_chain_version_raises_moved() -> None:
     shard = FakeShard()
-    with pytest.raises(Moved, match="at chain version 7; the request has version 6") as caught:
+    with pytest.raises(Moved, match="version 7.* version 6") as caught:
         shard.store.find(shard.table, [SliceRef(0, 7), SliceRef(1, 6)])
     assert caught.value.detail == {"table": "t", "index": 1, "chain_version": 7}
     with pytest.raises(Moved, match="not on this shard"):

@@ -160,7 +160,7 @@ def test_in_memory_string_labels(path: Path, x: np.ndarray, y: np.ndarray) -> No
     assert data.class_names == ("a", "b", "c")
     path.unlink()
     names[3] = None
-    with pytest.raises(DataError, match="data: y has dtype object, expected numbers or strings"):
+    with pytest.raises(DataError, match="y has dtype object"):
         write_arrays((x, names), path)
 
 

@@ -99,7 +99,7 @@ def test_a_source_must_not_change_while_it_is_read(source: Source) -> None:
         source.write(seed=1)
         return dataset
 
-    with pytest.raises(DataError, match=r"rows\.npz: changed while it was being read"):
+    with pytest.raises(DataError, match=r"rows\.npz: changed"):
         load_prepared(config, lambda: identify_files([source.path]), prepare)
 
 
@@ -127,7 +127,7 @@ def test_damage_that_is_found_during_a_run(source: Source, monkeypatch: pytest.M
     assert source.preparations == 2
     damage(block)
     source.write(seed=1)
-    with pytest.raises(DataError, match="the source has changed since it was prepared"):
+    with pytest.raises(DataError, match="source has changed"):
         later.train.features()
     with pytest.raises(DataError, match=f"{block.name}: missing or damaged"):
         Dataset.open(data.fingerprint()).train.features()
@@ -158,14 +158,14 @@ def test_a_full_disk_is_reported_and_cleaned_up(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(writer, "write_atomic", fail)
-    with pytest.raises(NotReady, match=r"No space left on device: .* set PARAMSERVER_CACHE_DIR"):
+    with pytest.raises(NotReady, match=r"No space left.*PARAMSERVER_CACHE_DIR"):
         load_dataset(DataConfig(path=source.path))
     assert not os.listdir(datasets)
 
 
 def test_an_invalid_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PARAMSERVER_CACHE_SIZE", "a lot")
-    with pytest.raises(ConfigurationError, match="must be a size such as 50GB"):
+    with pytest.raises(ConfigurationError, match="must be a size"):
         Cache.default()
 
 

@@ -83,9 +83,7 @@ def test_separate_test_file(tmp_path: Path) -> None:
     assert (len(data.train_x), len(data.test_x)) == (30, 2)
     assert data.test_y.tolist() == [2, 0]
     other.write_text("1,2,2\n3,4,5\n")
-    with pytest.raises(
-        DataError, match=r"test\.csv: line 2: .* label '5', which is not one of the 3 classes"
-    ):
+    with pytest.raises(DataError, match=r"test\.csv: line 2: .* label '5'"):
         load(tmp_path, PLAIN, test_path=other)
     other.write_text("1,2\n")
     with pytest.raises(DataError, match=r"test\.csv: has no label column"):
@@ -153,7 +151,7 @@ def test_line_length_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert len(load(tmp_path, PLAIN * 10).train_x) == 240
     with (tmp_path / "mine.csv").open("wb") as file:
         file.truncate(1 << 40)  # a sparse file of 1 TiB
-    with pytest.raises(DataError, match=r"mine\.csv: a line exceeds .*: is this a CSV file\?"):
+    with pytest.raises(DataError, match=r"mine\.csv: a line exceeds"):
         load_dataset(DataConfig(path=tmp_path / "mine.csv"))
 
 

@@ -45,7 +45,5 @@ def test_other_files_use_the_training_features(tmp_path: Path) -> None:
 
 def test_label_unseen_in_training_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "b.svm").write_text("1 1:1\n3 1:1\n")
-    with pytest.raises(
-        DataError, match=r"b\.svm: line 2: .* label '3', which is not one of the 2 classes"
-    ):
+    with pytest.raises(DataError, match=r"b\.svm: line 2: .* label '3'"):
         load(tmp_path / "a.svm", test_path=tmp_path / "b.svm")

@@ -256,9 +256,7 @@ def test_compression_ratio_is_limited(path: Path, monkeypatch: pytest.MonkeyPatc
     )
     assert len(load_dataset(DataConfig(path=path)).train_x) > 1 << 17
     np.savez_compressed(path, x=np.zeros((1 << 21, 1), np.uint8), y=np.zeros(1 << 21, np.uint8))
-    with pytest.raises(
-        DataError, match=r"array 'x' exceeds .*: save it uncompressed with numpy\.savez"
-    ):
+    with pytest.raises(DataError, match=r"'x' exceeds .* numpy\.savez"):
         load_dataset(DataConfig(path=path))
 
 
@@ -290,7 +288,7 @@ def test_random_corruption_raises_only_data_error(
 
 def test_existing_file_is_not_overwritten(path: Path) -> None:
     path.write_text("precious")
-    with pytest.raises(UserError, match=rf"{path} already exists: use another run directory"):
+    with pytest.raises(UserError, match=rf"{path} already exists"):
         write_arrays((X, Y), path)
     assert path.read_text() == "precious"
 

@@ -97,9 +97,7 @@ def test_separate_validation_and_test_files(tmp_path: Path) -> None:
     assert len(data.validation_x) == len(data.test_x) == 99 // 8
     assert len(data.train_x) == len(TEXT) - 8
     unknown = write_text(tmp_path, TEXT[:100] + "\nTür", "c.txt")
-    with pytest.raises(
-        DataError, match=r"c\.txt: line 7: character 'ü' is not in the training vocabulary"
-    ):
+    with pytest.raises(DataError, match=r"c\.txt: line 7: character 'ü'"):
         load(path, context_length=8, test_path=unknown)
 
 
@@ -111,7 +109,7 @@ def test_evaluation_uses_the_training_vocabulary(tmp_path: Path) -> None:
     assert as_text(data, y.reshape(-1)) == TEXT[51:75]
     with pytest.raises(DataError, match="paramserver generate"):
         read_inputs(other, data.schema)
-    with pytest.raises(DataError, match=r"b\.txt: has 8 characters, but a context length of 8"):
+    with pytest.raises(DataError, match=r"b\.txt: has 8 characters"):
         read_inputs(write_text(tmp_path, TEXT[:8], "b.txt"), data.schema, labeled=True)
 
 

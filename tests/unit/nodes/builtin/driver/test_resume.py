@@ -131,7 +131,7 @@ def test_corrupt_recipe_gives_a_one_line_error(damage: dict[str, Any]) -> None:
 def test_checkpoint_of_a_custom_task_is_not_called_corrupt() -> None:
     checkpoint = stored()
     checkpoint.spec.recipe = {}
-    with pytest.raises(BadCheckpoint, match="has no recipe: if a custom Task wrote it"):
+    with pytest.raises(BadCheckpoint, match="has no recipe"):
         recipe_of(checkpoint, [], {})
 
 

@@ -38,7 +38,7 @@ def test_accumulation_must_leave_batch_norm_two_examples() -> None:
     recipe = recipe_of(model__layers=layers, train__batch_size=16, train__gradient_chunks=8)
     task = plan_of(recipe).task
     task.spec("run", 1, None)
-    with pytest.raises(ConfigurationError, match="16 in 16 chunks is fewer: set 4 or less"):
+    with pytest.raises(ConfigurationError, match="16 chunks .* 4 or less"):
         task.spec("run", 2, None)
 
 

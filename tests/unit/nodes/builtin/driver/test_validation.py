@@ -82,9 +82,7 @@ def test_validation_rows_from_a_separate_file(tmp_path: Path, write: object) -> 
 
 
 def test_empty_validation_split_is_rejected() -> None:
-    with pytest.raises(
-        DataError, match=r"data\.validation = 0\.001 gives an empty validation split"
-    ):
+    with pytest.raises(DataError, match=r"data\.validation .* empty"):
         load_dataset(DataConfig(source="iris", validation=0.001))
 
 

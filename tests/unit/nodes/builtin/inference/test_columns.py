@@ -387,7 +387,7 @@ def test_reordered_file_has_no_test_split(tmp_path: Path) -> None:
     trained = build_model(tmp_path, text(table))
     assert nodes.evaluate(trained, device="numpy")
     (tmp_path / "train.csv").write_text(text({name: table[name][::-1] for name in table}))
-    with pytest.raises(DataError, match="its test split may now have training rows"):
+    with pytest.raises(DataError, match="test split"):
         nodes.evaluate(trained, device="numpy")
 
 

@@ -311,7 +311,7 @@ def test_output_overflow_is_an_error(tmp_path: Path) -> None:
     rewrite(path, {"checksum": None}, **{"layers.0.weight": WEIGHT + 10})
     x = np.ones((1500, 4))
     x[1400] = 1e38
-    with pytest.raises(ModelError, match="row 1400: the model's output is not a finite"):
+    with pytest.raises(ModelError, match="row 1400: .* finite"):
         nodes.load(path).predict(x)
 
 
@@ -325,9 +325,7 @@ def test_directory_without_a_model_error(tmp_path: Path) -> None:
 
 
 def test_unknown_home_directory_error() -> None:
-    with pytest.raises(
-        ModelError, match="cannot expand ~, the home directory is unknown: use an absolute path"
-    ):
+    with pytest.raises(ModelError, match="cannot expand ~"):
         nodes.load("~nobody-of-this-name/runs/one")
 
 

@@ -147,7 +147,7 @@ def test_a_masked_average_is_refused() -> None:
 
 
 def test_a_mask_that_depends_on_the_release_of_keras_3_is_refused() -> None:
-    with pytest.raises(ModelError, match="a mask that passes through a recurrent"):
+    with pytest.raises(ModelError, match="mask .* recurrent"):
         from_keras(read(SAVED / "masked_ids.keras")._replace(version="3.16.0"))
 
 

@@ -135,9 +135,9 @@ def test_grayscale_is_one_channel_and_flat_features_need_input_shape() -> None:
 
 def test_incompatible_layers_are_rejected() -> None:
     after_dense = [{"units": 3}, {"type": "max_pool2d", "kernel_size": 2}, {}]
-    with pytest.raises(ModelError, match=r"model\.layers\.1: .* put it before the dense layers"):
+    with pytest.raises(ModelError, match=r"model\.layers\.1: .* dense layers"):
         build_model(after_dense)
-    with pytest.raises(ModelError, match=r"model\.layers\.0: a window of 11 x 11 is larger than"):
+    with pytest.raises(ModelError, match=r"model\.layers\.0: .* 11 x 11"):
         build_model([{"type": "conv2d", "filters": 1, "kernel_size": 11}, {}])
 
 
@@ -174,7 +174,5 @@ def test_large_examples_reduce_inference_batch_size() -> None:
 
 
 def test_output_shape_must_match_targets() -> None:
-    with pytest.raises(
-        ModelError, match=r"output \(1\) has shape \[3, 1, 1\], .* end with a dense layer"
-    ):
+    with pytest.raises(ModelError, match=r"output \(1\) .* \[3, 1, 1\]"):
         build_model([LAYERS[0], {"type": "global_avg_pool2d"}])

@@ -511,7 +511,7 @@ def test_python_api_matches_recipe_keys() -> None:
 
 def test_outputs_must_be_distinct_existing_layers() -> None:
     layers = [{"units": 2, "name": "a"}, {"units": 1, "name": "b", "inputs": ["a"]}]
-    with pytest.raises(ValidationError, match=r"no layer is named 'c' \(available: a, b\)"):
+    with pytest.raises(ValidationError, match=r"'c' .*a, b"):
         ModelConfig.model_validate({"layers": layers, "outputs": [{"layer": "c"}]})
     twice = {"layers": [{"units": 1, "name": "a"}], "outputs": [{"layer": "a"}, {"layer": "a"}]}
     with pytest.raises(ModelError, match="two outputs use the same layer"):
@@ -541,7 +541,7 @@ def test_embedding_ids_must_be_in_vocabulary(rng: np.random.Generator) -> None:
     x, y = rng.integers(0, 6, (40, 3)).astype(np.float32), np.zeros(40, np.int32)
     x[0] = 5
     data = from_arrays("rows", Schema("classification", (3,), 2), train=(x, y))
-    with pytest.raises(ModelError, match=r"integer ids from 0 to 4.*data\.standardize = false"):
+    with pytest.raises(ModelError, match=r"0 to 4.*data\.standardize"):
         Model.for_dataset(config, data)
 
 

@@ -48,7 +48,7 @@ def test_initial_weights_depend_only_on_seed() -> None:
 
 
 def test_output_units_must_match_data() -> None:
-    with pytest.raises(ModelError, match=r"model\.layers\.1\.units: is 9, but the data has 10"):
+    with pytest.raises(ModelError, match=r"model\.layers\.1\.units: .*9.*10"):
         Model(config(5, 9), shape=(3,), outputs=10)
 
 

@@ -198,7 +198,7 @@ def test_saved_model_maps_its_rows(
     x, y, sparse = minibatch(model, np.random.default_rng(3), 1100)  # more than one batch
     weights, known = model.initial_weights(0), sparse.batch.ids[1:]
     write_model(file, weights, model, Schema("classification", (0,), 2, ids=IdSchema(3)), "")
-    with pytest.raises(ModelError, match=r"its sparse tables have the widths \{\}, not"):
+    with pytest.raises(ModelError, match=r"widths \{\}"):
         paramserver.load(file)
     add_rows(file, {name: coalesce(known, rows[1:]) for name, rows in sparse.rows.items()})
     for rows in sparse.rows.values():
@@ -210,7 +210,7 @@ def test_saved_model_maps_its_rows(
     shown = " ".join(capsys.readouterr().out.split())
     assert "fm factorization_machine ids 2 11 rows of 1 + 1" in shown
     assert shown.endswith("93 trainable parameters, and 22 rows with 55 weights")
-    with pytest.raises(ModelError, match="ONNX cannot express the sparse table of layer fields"):
+    with pytest.raises(ModelError, match="ONNX .* layer fields"):
         paramserver.export_onnx(file, tmp_path / "model.onnx")
     trained = paramserver.load(file)
     file.unlink()

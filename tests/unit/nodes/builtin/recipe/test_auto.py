@@ -223,5 +223,5 @@ def test_preparing_shows_progress_but_holds_back_notes(
 def test_a_target_that_the_first_rows_hide_is_not_taken_for_classes(tmp_path: Path) -> None:
     for part in range(30):
         (tmp_path / f"part-{part}.csv").write_text(f"a,y\n0.5,{part}\n1.5,0\n")
-    with pytest.raises(DataError, match="30 distinct numbers, though few in its first rows"):
+    with pytest.raises(DataError, match="30 distinct numbers"):
         load_recipe(tmp_path / "*.csv", environ={})

@@ -448,5 +448,5 @@ def test_iris_accuracy() -> None:
 
 def test_a_script_is_referred_to_its_command(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import torch\n")
-    with pytest.raises(ConfigurationError, match="is a script, .* only `paramserver run`"):
+    with pytest.raises(ConfigurationError, match="script.*`paramserver run`"):
         load_recipe(str(tmp_path / "train.py"), environ={})

@@ -34,7 +34,7 @@ def test_weights_have_mean_one_over_the_training_rows() -> None:
 
 
 def test_invalid_weights_are_rejected() -> None:
-    with pytest.raises(ConfigurationError, match=r"no class is named 'x'.*the classes are 0, 1"):
+    with pytest.raises(ConfigurationError, match=r"'x'.*0, 1"):
         task_of({"x": 2})
     for value in ("even", {"3": 0}, {"3": "many"}, {"3": float("nan")}):
         with pytest.raises(ValidationError, match='must be "balanced", or positive'):

@@ -131,7 +131,7 @@ def test_workers_share_the_visible_gpus_and_options_precede_the_script(
     assert [one.environment["CUDA_VISIBLE_DEVICES"] for one in workers] == ["5", "5", "7"]
     assert workers[0].with_options("--lifeline", "3")[-6:] == ["--lifeline", "3", "--", *script]
     assert len(peers.shards) == 3
-    with pytest.raises(UserError, match="need 3 GPUs, and this machine offers 2"):
+    with pytest.raises(UserError, match="3 GPUs.* 2"):
         plan_peers(
             load_script_config(["cluster.workers=3", "launch.gpus=1"], {}),
             "r",

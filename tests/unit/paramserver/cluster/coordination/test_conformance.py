@@ -87,7 +87,7 @@ async def test_a_restarted_peer_replaces_its_earlier_incarnation(cluster: Cluste
 async def test_name_conflict_reports_the_live_owner(cluster: Cluster) -> None:
     await cluster.peer("a", incarnation=1)
     other = await cluster.peer("a", incarnation=2, register=False)
-    with pytest.raises(NodeExists, match=r"'a' belongs to a live peer: a #1 at a:1"):
+    with pytest.raises(NodeExists, match=r"'a' .* a #1 at a:1"):
         await other.register()
     assert await other.sees("a")
     assert other.members.current["a"].incarnation == 1

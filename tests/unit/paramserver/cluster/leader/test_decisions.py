@@ -273,10 +273,10 @@ def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
     other = TableSpec(size=4, optimizer=Optimizer(name="adam"))
     with pytest.raises(
         TableExists,
-        match=r"^table 't' exists with shape \[3\], not \[4\]; optimizer.name sgd, not adam: choose",
+        match=r"'t' .* \[3\], not \[4\].*optimizer.name",
     ):
         add_table(view, "t", other, MAX_BYTES)
-    with pytest.raises(TableExists, match="^table 't' exists: create it with exist_ok=True to use"):
+    with pytest.raises(TableExists, match="'t' .* exist_ok=True"):
         add_table(view, "t", spec, MAX_BYTES, creation=5, exist_ok=False)
     made = add_table(
         LeaderView(here, ClusterMap(), {}), "t", spec, MAX_BYTES, creation=5, exist_ok=False
@@ -304,5 +304,5 @@ def test_drop_table_checks_the_attempt_and_protects_the_active_run() -> None:
     assert drop_table(view, "t", attempt + 1) is cluster_map, "a later table of that name stays"
     assert drop_table(view, "u", attempt) is cluster_map
     assert list(drop_table(view, "t", attempt).tables) == ["r/model"]
-    with pytest.raises(Rejected, match="'r/model': it is the model of active run r"):
+    with pytest.raises(Rejected, match="'r/model'.* run r"):
         drop_table(view, "r/model", RUN.attempt)

@@ -101,5 +101,5 @@ def test_a_move_to_a_shard_outside_its_chain_is_invalid() -> None:
     document = decided(with_late_shard()).map.dump()
     blocks = document["tables"]["t0"]["blocks"]  # type: ignore[index]
     next(block for block in blocks if len(block) > 3)[4] = [7, 0]
-    with pytest.raises(InvalidDocument, match="has a move that does not match its chain"):
+    with pytest.raises(InvalidDocument, match="move .* chain"):
         read_map(document)

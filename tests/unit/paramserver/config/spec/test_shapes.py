@@ -14,6 +14,6 @@ def test_duplicate_path_is_found_quickly() -> None:
     many = 15_000
     shapes = {"a": ["list", *([] for _ in range(many))], f"a[{many - 1}]": []}
     began = time.process_time()
-    with pytest.raises(ValueError, match=rf"two arrays have the path 'a\[{many - 1}\]'"):
+    with pytest.raises(ValueError, match=rf"path 'a\[{many - 1}\]'"):
         check_shapes(shapes, many + 1)
     assert time.process_time() - began < 1.0

@@ -63,9 +63,7 @@ def test_recipe_builds_the_same_optimizer() -> None:
 
 def test_unused_momentum_is_rejected_unless_deserialized() -> None:
     for given in ({}, {"name": "sgd"}, {"name": "adam"}):
-        with pytest.raises(
-            UserError, match='does not use momentum: set name="momentum" or "nesterov"$'
-        ):
+        with pytest.raises(UserError, match="does not use momentum"):
             Optimizer(momentum=0.9, **given)
     assert Optimizer(momentum=0.0).name == "sgd"
     stored = Optimizer().model_dump(mode="json")

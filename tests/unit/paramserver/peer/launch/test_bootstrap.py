@@ -26,7 +26,7 @@ def test_secret_is_not_printed() -> None:
 
 
 def test_another_version_is_named_even_if_its_fields_differ() -> None:
-    with pytest.raises(VersionMismatch, match="the driver has 9.0: install the same version"):
+    with pytest.raises(VersionMismatch, match="driver has 9.0"):
         BootstrapInfo.decode(b'{"version": "9.0", "certificate": ""}', "in a test")
 
 

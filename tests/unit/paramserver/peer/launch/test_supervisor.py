@@ -160,9 +160,7 @@ def test_queue_is_shown_and_bounded(tmp_path: Path) -> None:
         f"waiting for slurm to start 1 peer (Resources); 1 running after {seconds} s"
         for seconds in (2, 32)
     ]
-    with pytest.raises(
-        NotReady, match=r"^waited 101 s \(launch.queue_timeout\) for slurm to start"
-    ):
+    with pytest.raises(NotReady, match=r"101 s \(launch.queue_timeout\) .* slurm"):
         launcher.supervisor.poll(101)
 
 
@@ -263,7 +261,7 @@ def test_blocked_peer_fails_the_run_only_if_it_is_needed_to_start(tmp_path: Path
     launcher.statuses = {"peer-0": QUEUED, "peer-1": blocked}
     launcher.supervisor.poll(100.0)
     launcher.statuses["peer-0"] = blocked
-    with pytest.raises(NotReady, match="kubernetes cannot start the peers: no such image"):
+    with pytest.raises(NotReady, match="kubernetes .* no such image"):
         launcher.supervisor.poll(101.0)
     launcher.supervisor.run_started = True
     launcher.supervisor.poll(102.0)

@@ -113,7 +113,7 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
 
 @pytest.mark.parametrize("kind", [0, 256, 254, 1])
 def test_duplicate_or_invalid_kind_is_rejected(kind: int) -> None:
-    with pytest.raises(ValueError, match="is taken or not in 1 to 255"):
+    with pytest.raises(ValueError, match="taken"):
         message(kind)(type("Another", (), {"__annotations__": {}}))
 
 

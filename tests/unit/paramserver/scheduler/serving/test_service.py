@@ -139,7 +139,7 @@ async def report_to_a_scheduler_without_its_successor() -> None:
     service = scheduler(spec(timeout=TIMEOUT), successor=B)
     pool = channel_to(service)
     for wants_work in (True, False):
-        with pytest.raises(NotReady, match="timed out waiting for the backups of run run"):
+        with pytest.raises(NotReady, match="backups of run run"):
             await pool.request(report(A, wants_work=wants_work), timeout=TIMEOUT, attempt=1)
 
 

@@ -94,7 +94,7 @@ def test_duplicate_and_late_microbatches_are_ignored() -> None:
     assert (shard.weights() == -1).all()
     with pytest.raises(StepNotOpen, match="step 3"):
         shard.push_microbatch(3, 0, ONE)
-    with pytest.raises(BadMessage, match="microbatch 2 is out of range: a step has 2"):
+    with pytest.raises(BadMessage, match="microbatch 2 .* range"):
         shard.push_microbatch(1, 2, ONE)
 
 

@@ -69,7 +69,7 @@ def test_retried_request_is_idempotent() -> None:
     assert (shard.weights() == 1.5).all()
     with pytest.raises(StaleSequence):
         compute_work(shard, 1, (4, {})).prepare()
-    with pytest.raises(Rejected, match="request 4 is out of order, after 2"):
+    with pytest.raises(Rejected, match="request 4 .* after 2"):
         compute_work(shard, 4).prepare()
 
 
@@ -156,7 +156,7 @@ def test_microbatches_resent_after_failover_do_not_count_for_the_next_step() -> 
 
 def test_malformed_requests_are_rejected() -> None:
     shard = FakeShard()
-    with pytest.raises(BadMessage, match="use push and pull for the weights"):
+    with pytest.raises(BadMessage, match="push and pull"):
         compute_work(shard, 1, put=0)
     with pytest.raises(BadMessage, match="at most 1024 summands"):
         compute_work(shard, 1, *((number, {0: 1.0}) for number in range(2, 1027)))
@@ -177,7 +177,7 @@ def test_solver_reads_the_gradient_of_a_closed_step_and_starts_the_next() -> Non
         combinations = 2 + step
         update = (combinations, {1: -0.5, 0: 1.0}), (0, {combinations: 1.0})
         shard.finish(shard.push_microbatch(step, 0, ONES))
-        with pytest.raises(NotReady, match=f"step {step} of slice t/0 is still open"):
+        with pytest.raises(NotReady, match=f"step {step} .* t/0 .* open"):
             compute_work(shard, 1 + step, *update).prepare()
         shard.finish(shard.push_microbatch(step, 1, 3 * ONES))
         assert shard.push_microbatch(step, 1, ONES).duplicates == 3

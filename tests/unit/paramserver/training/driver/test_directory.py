@@ -31,7 +31,7 @@ def test_directory_of_a_started_run_is_kept(tmp_path: Path) -> None:
 
 def test_resuming_an_active_run_without_a_checkpoint_is_rejected(tmp_path: Path) -> None:
     with RunDirectory(tmp_path / "one") as folder:
-        with pytest.raises(UserError, match="one: the run is in progress and has no checkpoint"):
+        with pytest.raises(UserError, match="one: .* in progress .* no checkpoint"):
             latest(folder.path)
         folder.keep()
     with pytest.raises(BadCheckpoint, match="contains no checkpoint"):

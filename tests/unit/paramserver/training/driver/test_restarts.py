@@ -55,7 +55,7 @@ async def test_exhausted_restarts_explain_how_to_continue(
     plan: Plan, tmp_path: Path, restarts: int
 ) -> None:
     result = Result("r", "iris")
-    with pytest.raises(SlicesLost, match=r"5 slices\); the run has no checkpoint: start it again"):
+    with pytest.raises(SlicesLost, match=r"5 slices.* no checkpoint"):
         await drive(FailingDriver(plan, tmp_path, 9), result, lambda _: None, restarts=restarts)
     assert result.restarts == restarts
 

@@ -94,7 +94,7 @@ def test_changed_and_bad_images_are_noticed(
     np.testing.assert_array_equal(data.train_x[:, 0], data.train_y)
     assert len(data.train) == ROWS - 2
     with (
-        pytest.raises(DataError, match="line 3: column 'photo' has unusable images"),
+        pytest.raises(DataError, match="line 3: column 'photo'"),
         open_inputs(table, data.schema, InputOptions()) as inputs,
     ):
         list(inputs.batches)

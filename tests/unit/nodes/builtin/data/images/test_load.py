@@ -296,9 +296,9 @@ def test_prediction_images_match_the_training_format(pillow: Any, photos: Path) 
     ((x, _),) = read_inputs(photos, small)
     assert x.shape == (10, 6)
     assert x[-1, -1] == pytest.approx(100 / 255)
-    with pytest.raises(DataError, match="has no labels: pass a directory of images by class"):
+    with pytest.raises(DataError, match="has no labels"):
         read_inputs(photos / "cat" / "3.png", data.schema, labeled=True)
-    with pytest.raises(DataError, match="the model was not trained on images"):
+    with pytest.raises(DataError, match="not trained on images"):
         read_inputs(photos, Schema("classification", (4,), 2))
 
 

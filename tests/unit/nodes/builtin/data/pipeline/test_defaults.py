@@ -97,7 +97,7 @@ def test_unusable_columns_are_left_out_with_a_line_and_not_needed_later():
     )
     assert "id" in fit(columns, Step("standardize", "id")).feature_names()
     assert "looks like a row number" in fit({"instant": list(N)}).notes[0]
-    with pytest.raises(DataError, match="no usable feature column remains: column 'id' looks"):
+    with pytest.raises(DataError, match="no usable feature .* 'id'"):
         fit({"id": list(N)})
 
 

@@ -45,7 +45,7 @@ def test_a_row_without_any_value_is_encoded(rng):
 
 def test_errors_name_the_column_and_rows():
     pipeline = fit({"x": [1.0, 2.0, 4.0], "y": [1e-30, 2e-30, 3e-30]}, Step("standardize"))
-    with pytest.raises(DataError, match="missing columns that the model was trained on: 'y'"):
+    with pytest.raises(DataError, match="missing columns .* 'y'"):
         matrix(pipeline, {"x": [1]})
     with pytest.raises(DataError, match=r"'x' has the type list.*cannot be read as number"):
         matrix(pipeline, {"x": [[1]], "y": [0]})

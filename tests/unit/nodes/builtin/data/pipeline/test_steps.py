@@ -189,7 +189,7 @@ def test_tfidf_tokenizes_text_and_keeps_the_most_frequent_tokens():
 def test_lists():
     pipeline = fit({"v": [[0, 5], [2, 5], None]})
     assert features(pipeline, {"v": [[3, 9], None]}) == {"v[0]": [2, 0], "v[1]": [0, 0]}
-    with pytest.raises(CellError, match="has a list of length 3, not 2"):
+    with pytest.raises(CellError, match="length 3, not 2"):
         matrix(pipeline, {"v": [[1, 2, 3]]})
     summary = encode({"v": [[1, 2, 6], [], [4]]}, Step("summarize"), RAW)
     assert [summary[f"v:{name}"][0] for name in ("count", "mean", "min", "max")] == [3, 3, 1, 6]

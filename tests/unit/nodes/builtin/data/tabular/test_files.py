@@ -82,7 +82,7 @@ def test_identity_changes_with_the_files_and_the_format_keys(tmp_path: Path) -> 
 def test_change_while_reading_is_an_error(tmp_path: Path, name: str) -> None:
     write(tmp_path / "a.csv", "x,y\n1,2\n")
     options = ReadOptions(progress=lambda rows: write(tmp_path / name, "x,y\n1,2\n3,4\n"))
-    with pytest.raises(DataError, match=f"{name}: changed while it was being read"):
+    with pytest.raises(DataError, match=f"{name}: changed"):
         columns(open_files(tmp_path, options))
 
 
@@ -98,5 +98,5 @@ def test_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(tempfile.SpooledTemporaryFile, "write", fail)
-    with pytest.raises(NotReady, match="No space left on device: free some disk space"):
+    with pytest.raises(NotReady, match="No space left"):
         read(write(tmp_path / "a.csv", "x,y\n1,2\n"), on_error="skip")

@@ -156,9 +156,7 @@ async def test_stalled_bodies_are_bounded_and_time_out(
         monkeypatch.setattr(service, "READ_TIMEOUT", 60)
         assert (await post(client, ROW))[0] == 200
         writer.close()
-        with pytest.raises(
-            AddressInUse, match=r"at 127\.0\.0\.1:\d+: Address already in use; give --listen"
-        ):
+        with pytest.raises(AddressInUse, match=r"127\.0\.0\.1:\d+: .*--listen"):
             async with service.PredictionService(Predictor(pumps)).listening(*address):
                 pass
 

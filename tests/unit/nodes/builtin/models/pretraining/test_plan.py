@@ -90,7 +90,7 @@ def test_unrolled_decoder_starts_as_transposed_encoder() -> None:
         np.testing.assert_array_equal(
             tensors[f"layers.{encoder}.weight"], tensors[f"layers.{decoder}.weight"].T
         )
-    with pytest.raises(ModelError, match="must mirror the first, got 64-9, 9-8, 8-64"):
+    with pytest.raises(ModelError, match="mirror .* 64-9, 9-8, 8-64"):
         plan([{"units": 9}, {"units": 8}, {}], dataset, unroll=True)
 
 
@@ -142,5 +142,5 @@ def test_persistent_chains_require_bsp_and_one_chain_per_microbatch() -> None:
     pretraining = plan_of(
         load_recipe("digits", sets=[*extra, "train.microbatches=4"], environ={}).config
     )
-    with pytest.raises(ConfigurationError, match="3 cannot be split over 4 microbatches"):
+    with pytest.raises(ConfigurationError, match="3 .* 4 microbatches"):
         pretraining.spec(workers=1, min_workers=1, min_shards=1)

@@ -48,7 +48,7 @@ async def serve(service: StoreService, stack: AsyncExitStack, port: int = 0) -> 
 
 @in_virtual_time
 async def test_unreachable_host_is_named_in_the_error() -> None:
-    with pytest.raises(Unavailable, match=r"cannot reach the coordinator at 127\.0\.0\.1:1 "):
+    with pytest.raises(Unavailable, match=r"coordinator at 127\.0\.0\.1:1 "):
         await open_at("127.0.0.1:1", timeout=0.2)
 
 

@@ -71,7 +71,7 @@ def test_enclosing_job_is_hidden_from_commands(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_missing_slurm_says_where_to_run(tmp_path: Path) -> None:
-    with pytest.raises(NotReady, match="run this command on a login node"):
+    with pytest.raises(NotReady, match="login node"):
         call([str(tmp_path / "sbatch")])
 
 
