@@ -9,7 +9,6 @@ import math
 import re
 import resource
 import socket
-import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -26,6 +25,8 @@ from yarl import URL
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status import server as server_module
 from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
+from tests.harness.virtual_time import takes
+from tests.harness.wire import in_virtual_time
 from tests.unit.paramserver.monitor.status.raw_client import connect, exchange, open_socket, raw_get
 from tests.unit.paramserver.monitor.status.test_metrics import document as peer_document
 
@@ -440,9 +441,10 @@ async def test_close_during_accept(iterations: int) -> None:
     await again.close()
 
 
-async def test_close_takes_under_a_second_with_stalled_clients(server: StatusServer) -> None:
-    assert server.address is not None
-    host, port = server.address.split(":")
+@in_virtual_time
+async def test_close_takes_under_a_second_with_stalled_clients(peer: Peer) -> None:
+    server = StatusServer(lambda: peer.document, lambda: peer.ready)
+    host, port = (await server.start("127.0.0.1", 0)).split(":")
     sent = (
         b"",
         b"GET /status HT",
@@ -458,9 +460,8 @@ async def test_close_takes_under_a_second_with_stalled_clients(server: StatusSer
             writer.write(data)
             if data.endswith(b"\r\n\r\n"):
                 await reader.readuntil(b"\r\n\r\n")
-        before = time.monotonic()
-        await server.close()
-        assert time.monotonic() - before < 1.0
+        with takes(less_than=1.0):
+            await server.close()
         for writer in writers:
             writer.close()
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -13,6 +13,8 @@ import pytest
 from aiohttp import ClientResponse, ClientSession
 
 from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
+from tests.harness.virtual_time import elapse, takes
+from tests.harness.wire import in_virtual_time
 from tests.unit.paramserver.monitor.status.raw_client import open_socket, raw_get
 
 
@@ -33,22 +35,20 @@ def peer() -> Peer:
     return Peer()
 
 
-@pytest.fixture
-async def server(peer: Peer) -> AsyncIterator[StatusServer]:
+@contextlib.asynccontextmanager
+async def serving(peer: Peer) -> AsyncIterator[tuple[StatusServer, ClientSession]]:
+    """Yield a server of the peer's status, and a client of that server."""
     server = StatusServer(peer.status, lambda: ("ok", "ok"))
     await server.start("127.0.0.1", 0)
-    yield server
-    await server.close()
-
-
-@pytest.fixture
-async def client(server: StatusServer) -> AsyncIterator[ClientSession]:
     connector = aiohttp.TCPConnector(limit=0)
     timeout = aiohttp.ClientTimeout(total=20)
-    async with ClientSession(
-        f"http://{server.address}", connector=connector, timeout=timeout
-    ) as session:
-        yield session
+    try:
+        async with ClientSession(
+            f"http://{server.address}", connector=connector, timeout=timeout
+        ) as client:
+            yield server, client
+    finally:
+        await server.close()
 
 
 async def read_event(response: ClientResponse) -> dict[str, Any]:
@@ -67,109 +67,103 @@ async def wait_for_subscribers(server: StatusServer, count: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_first_event_is_immediate_then_one_per_second(
-    client: ClientSession, peer: Peer
-) -> None:
-    async with client.get("/events") as response:
+@in_virtual_time
+async def test_first_event_is_immediate_then_one_per_second(peer: Peer) -> None:
+    async with serving(peer) as (_, client), client.get("/events") as response:
         assert response.status == 200
         assert response.content_type == "text/event-stream"
         assert (await read_event(response))["calls"] == 1
         await read_event(response)
-        before = time.monotonic()
-        assert (await read_event(response))["calls"] == 3
-        assert 0.5 < time.monotonic() - before < 5
+        with takes(at_least=0.9, less_than=1.1):
+            assert (await read_event(response))["calls"] == 3
 
 
-async def test_subscribers_share_one_document_per_second(client: ClientSession, peer: Peer) -> None:
-    responses = [await client.get("/events") for _ in range(5)]
-    for response in responses:
-        await read_event(response)
-    first = peer.calls
-    assert len({(await read_event(response))["calls"] for response in responses}) <= 2
-    assert peer.calls - first <= 2
-    for response in responses:
-        response.close()
-
-
-async def test_no_document_is_built_without_subscribers(
-    client: ClientSession, server: StatusServer, peer: Peer
-) -> None:
-    async with client.get("/events") as response:
-        await read_event(response)
-    await wait_for_subscribers(server, 0)
-    calls = peer.calls
-    loop = asyncio.get_running_loop()
-    passed = loop.create_future()
-    # The next whole second of the loop's clock is when a subscriber would get its document.
-    loop.call_at(int(loop.time()) + 1.05, passed.set_result, None)
-    await asyncio.wait_for(passed, 5)
-    assert peer.calls == calls
-
-
-async def test_stalled_subscribers_do_not_block_new_ones(
-    client: ClientSession, server: StatusServer
-) -> None:
-    stalled = []
-    for _ in range(MAX_CONNECTIONS):
-        stalled.append(await open_socket(server))
-        assert b"200 OK" in await raw_get(stalled[-1], "/events")
-    async with client.get("/events") as first, client.get("/events") as second:
-        assert (first.status, second.status) == (200, 200)
-        for response in (first, second, first, second):
+@in_virtual_time
+async def test_subscribers_share_one_document_per_second(peer: Peer) -> None:
+    async with serving(peer) as (_, client):
+        responses = [await client.get("/events") for _ in range(5)]
+        for response in responses:
             await read_event(response)
-    assert f", {MAX_CONNECTIONS} of " not in repr(server)
-    for sock in stalled:
-        sock.close()
+        first = peer.calls
+        assert len({(await read_event(response))["calls"] for response in responses}) <= 2
+        assert peer.calls - first <= 2
+        for response in responses:
+            response.close()
 
 
-async def test_stalled_subscriber_is_disconnected(
-    server: StatusServer, client: ClientSession, peer: Peer
-) -> None:
-    assert server.address is not None
-    host, port = server.address.split(":")
-    peer.padding = "x" * 20_000_000
-    reader, writer = await asyncio.open_connection(host, int(port), limit=1024)
-    writer.write(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    await wait_for_subscribers(server, 1)
-    # The stalled client does not block the event loop.
-    async with client.get("/livez") as response:
-        assert response.status == 200
-    await wait_for_subscribers(server, 0)
-    peer.padding = ""
-    # The connection is closed; data already in kernel buffers may still arrive.
-    async with asyncio.timeout(10):
-        received = 0
-        while data := await reader.read(1 << 20):
-            received += len(data)
-    assert received < 10_000_000
-    writer.close()
+@in_virtual_time
+async def test_no_document_is_built_without_subscribers(peer: Peer) -> None:
+    async with serving(peer) as (server, client):
+        async with client.get("/events") as response:
+            await read_event(response)
+        await wait_for_subscribers(server, 0)
+        calls = peer.calls
+        await elapse(5.0)
+        assert peer.calls == calls
 
 
-async def test_close_sends_a_final_event(
-    client: ClientSession, server: StatusServer, peer: Peer
-) -> None:
-    responses = [await client.get("/events") for _ in range(3)]
-    for response in responses:
-        await read_event(response)
-    before = time.monotonic()
-    await server.close()
-    assert time.monotonic() - before < 1.0
-    for response in responses:
-        rest = await response.content.read()
-        last = json.loads(rest.split(b"\n\n")[-2].removeprefix(b"data: "))
-        assert last["calls"] == peer.calls > 1, "every subscriber gets the final status"
+@in_virtual_time
+async def test_stalled_subscribers_do_not_block_new_ones(peer: Peer) -> None:
+    async with serving(peer) as (server, client):
+        stalled = []
+        for _ in range(MAX_CONNECTIONS):
+            stalled.append(await open_socket(server))
+            assert b"200 OK" in await raw_get(stalled[-1], "/events")
+        async with client.get("/events") as first, client.get("/events") as second:
+            assert (first.status, second.status) == (200, 200)
+            for response in (first, second, first, second):
+                await read_event(response)
+        assert f", {MAX_CONNECTIONS} of " not in repr(server)
+        for sock in stalled:
+            sock.close()
 
 
-async def test_close_does_not_wait_for_a_stalled_subscriber(
-    server: StatusServer, peer: Peer
-) -> None:
-    assert server.address is not None
-    host, port = server.address.split(":")
-    peer.padding = "x" * 20_000_000
-    _, writer = await asyncio.open_connection(host, int(port), limit=1024)
-    writer.write(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    await wait_for_subscribers(server, 1)
-    before = time.monotonic()
-    await server.close()
-    assert time.monotonic() - before < 1.0
-    writer.transport.abort()
+@in_virtual_time
+async def test_stalled_subscriber_is_disconnected(peer: Peer) -> None:
+    async with serving(peer) as (server, client):
+        assert server.address is not None
+        host, port = server.address.split(":")
+        peer.padding = "x" * 20_000_000
+        reader, writer = await asyncio.open_connection(host, int(port), limit=1024)
+        writer.write(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await wait_for_subscribers(server, 1)
+        # The stalled client does not block the event loop.
+        async with client.get("/livez") as response:
+            assert response.status == 200
+        await wait_for_subscribers(server, 0)
+        peer.padding = ""
+        # The connection is closed; data already in kernel buffers may still arrive.
+        async with asyncio.timeout(10):
+            received = 0
+            while data := await reader.read(1 << 20):
+                received += len(data)
+        assert received < 10_000_000
+        writer.close()
+
+
+@in_virtual_time
+async def test_close_sends_a_final_event(peer: Peer) -> None:
+    async with serving(peer) as (server, client):
+        responses = [await client.get("/events") for _ in range(3)]
+        for response in responses:
+            await read_event(response)
+        with takes(less_than=1.0):
+            await server.close()
+        for response in responses:
+            rest = await response.content.read()
+            last = json.loads(rest.split(b"\n\n")[-2].removeprefix(b"data: "))
+            assert last["calls"] == peer.calls > 1, "every subscriber gets the final status"
+
+
+@in_virtual_time
+async def test_close_does_not_wait_for_a_stalled_subscriber(peer: Peer) -> None:
+    async with serving(peer) as (server, _):
+        assert server.address is not None
+        host, port = server.address.split(":")
+        peer.padding = "x" * 20_000_000
+        _, writer = await asyncio.open_connection(host, int(port), limit=1024)
+        writer.write(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await wait_for_subscribers(server, 1)
+        with takes(less_than=1.0):
+            await server.close()
+        writer.transport.abort()
