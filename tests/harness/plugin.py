@@ -78,6 +78,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # Capturing is suspended here, so this duplicates the real stderr.
     config.stash[STDERR] = os.dup(2)
     os.environ[SESSION_VARIABLE] = f"{os.getpid()}-{secrets.token_hex(8)}"
+    # The tests already use every core, and idle BLAS threads spin. xdist's workers inherit this.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Disable kernel autotuning in the processes that the tests start.
     os.environ["PARAMSERVER_DEVICE__TUNE"] = "false"
     # Spread their tiny models over all shards, as large ones are.

@@ -22,8 +22,8 @@ from nodes.builtin.models.file import write_model
 from nodes.builtin.models.forward import EngineForward
 from nodes.builtin.worker.learner import Learner
 from nodes.errors import DataError, ModelError
-from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import open_engine
+from tests.harness.devices import OPENCL
 from tests.harness.process import ROOT
 
 RECIPE = json.dumps({"data": {"source": "iris"}})
@@ -142,7 +142,7 @@ def test_model_can_be_pickled_after_predicting(tmp_path: Path) -> None:
     np.testing.assert_array_equal(pickle.loads(pickle.dumps(model)).predict(np.eye(3)), actual)
 
 
-@pytest.mark.parametrize("device", [str(info.index) for info in devices()])
+@pytest.mark.parametrize("device", OPENCL)
 def test_device_outputs_match_numpy(tmp_path: Path, device: str) -> None:
     schema = load_dataset(DataConfig(source="digits")).schema
     model = nodes.load(save_model(tmp_path, schema, "relu", "tanh"))

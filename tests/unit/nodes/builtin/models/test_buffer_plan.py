@@ -51,6 +51,7 @@ def test_gradients_reuse_memory_of_dead_activations() -> None:
     assert total(training=False) == 1024
 
 
+@pytest.mark.system  # like every test of a whole model on an OpenCL device
 @pytest.mark.skipif(not CPU, reason="no OpenCL CPU device on this host")
 @pytest.mark.parametrize("recipe", ["mnist", "lenet"])
 @pytest.mark.parametrize("rows", [32, 128, 512])

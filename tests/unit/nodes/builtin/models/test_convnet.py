@@ -12,9 +12,9 @@ from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.forward import EngineForward, HostForward
 from nodes.builtin.worker.learner import Learner
 from nodes.errors import ModelError
-from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
+from tests.harness.devices import ENGINES
 from tests.harness.float64_engine import float64_learner
 
 LAYERS: list[dict[str, Any]] = [
@@ -41,7 +41,7 @@ def random_weights(model: Model, rng: np.random.Generator) -> np.ndarray:
     return model.initial_weights(1) + rng.standard_normal(model.size).astype(np.float32) * 0.1
 
 
-@pytest.fixture(params=[*(str(info.index) for info in devices()), "numpy"])
+@pytest.fixture(params=ENGINES)
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     opened = open_engine(request.param)
     yield opened

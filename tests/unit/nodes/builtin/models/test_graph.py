@@ -18,9 +18,9 @@ from nodes.builtin.models.layer_config import ALLOWED_KEYS, SPARSE_TYPES
 from nodes.builtin.worker.learner import Learner
 from nodes.builtin.worker.options import BatchPosition
 from nodes.errors import ModelError
-from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
+from tests.harness.devices import ENGINES
 from tests.harness.float64_engine import float64_learner
 
 ROWS = 3
@@ -298,7 +298,7 @@ def test_gradient_matches_finite_differences(name: str, rng: np.random.Generator
         assert gradient[index] == pytest.approx(slope, abs=1e-6 * np.abs(gradient).max())
 
 
-@pytest.fixture(params=[*(str(info.index) for info in devices()), "numpy"], scope="module")
+@pytest.fixture(params=ENGINES, scope="module")
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     opened = open_engine(request.param)
     yield opened

@@ -32,6 +32,7 @@ from paramserver.errors import UserError
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.reference.float64 import Float64Engine
+from tests.harness.devices import ENGINES
 from tests.harness.sparse_models import deepfm, planted_dataset
 
 FM = {"type": "factorization_machine", "rank": 2}
@@ -52,9 +53,9 @@ MODELS: dict[str, tuple[list[dict[str, Any]], int, int]] = {
 """The layers, the number of dense features and the number of classes."""
 
 
-@pytest.fixture(scope="module")
-def device() -> Iterator[Engine]:
-    engine = open_engine("auto")
+@pytest.fixture(scope="module", params=ENGINES)
+def device(request: pytest.FixtureRequest) -> Iterator[Engine]:
+    engine = open_engine(request.param)
     yield engine
     engine.close()
 

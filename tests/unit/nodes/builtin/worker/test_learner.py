@@ -19,6 +19,7 @@ from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference.engine import NumpyEngine
+from tests.harness.devices import ENGINES
 from tests.harness.float64_engine import float64_learner
 
 STEP = 1e-6
@@ -54,7 +55,6 @@ def weights_of(which: Model, rng: np.random.Generator) -> np.ndarray:
     return which.initial_weights(1) + rng.standard_normal(which.size).astype(np.float32) * 0.1
 
 
-DEVICES = [str(info.index) for info in devices()]
 # A CPU device posing as a GPU exercises the path without shared host memory.
 GPUS = [
     pytest.param(f"{info.index} as a GPU", marks=pytest.mark.system)
@@ -63,7 +63,7 @@ GPUS = [
 ]
 
 
-@pytest.fixture(params=[*DEVICES, *GPUS, "numpy"])
+@pytest.fixture(params=[*ENGINES, *GPUS])
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     index, _, gpu = request.param.partition(" ")
     opened = OpenCLEngine(replace(select_device(index), type="gpu")) if gpu else open_engine(index)

@@ -21,19 +21,20 @@ from nodes.builtin.worker.options import (
 from nodes.errors import ModelError
 from paramserver.base.spans import Span
 from paramserver.training.task import LocalSteps
-from paramserver_kernels.device.discovery import devices, numpy_device
+from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.optimizer import OptimizerSpec, Update, state_count
 from paramserver_kernels.reference.engine import HostArray, NumpyEngine
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
+from tests.harness.devices import ENGINES
 
 RATE = 0.1
 SIZES = (32, 32, 17)
 
 
-@pytest.fixture(params=[*(str(info.index) for info in devices()), "numpy"])
+@pytest.fixture(params=ENGINES)
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     opened = open_engine(request.param)
     yield opened
@@ -216,6 +217,7 @@ def test_local_steps_report_overflow_and_too_many_minibatches(
         learner.local_steps(weights, pairs * 2, RATE, out)
 
 
+@pytest.mark.system  # like every test of a whole model on an OpenCL device
 def test_staging_limits_do_not_change_the_result(
     digits: Dataset, model: Model, monkeypatch: pytest.MonkeyPatch
 ) -> None:
