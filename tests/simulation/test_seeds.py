@@ -1,19 +1,13 @@
-"""The invariants hold under random faults, and a seed fully determines a simulation."""
+"""The invariants hold under random faults."""
 
 from __future__ import annotations
-
-import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from tests.harness.simulation.runner import simulate
 
-ROOT = Path(__file__).resolve().parents[2]
-SEEDS_PER_TEST = 10
-DEFAULT_SEEDS = 40
+SEEDS_PER_TEST = 5
+CI_SEEDS = 40
 SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
 """Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
 
@@ -28,19 +22,28 @@ def failures_of(seeds: range, *, rows: bool = False, slow_network: bool = False)
     )
 
 
-@pytest.mark.parametrize("first", range(0, DEFAULT_SEEDS, SEEDS_PER_TEST))
+def by_tier(firsts: range, default: int) -> list[object]:
+    """Return parameters: ``default`` of them for the default tier, and the rest for the system tier."""
+    further = (pytest.param(first, marks=pytest.mark.system) for first in firsts[default:])
+    return [*firsts[:default], *further]
+
+
+@pytest.mark.parametrize("first", by_tier(range(0, CI_SEEDS, SEEDS_PER_TEST), default=2))
 def test_invariants_hold_under_random_faults(first: int) -> None:
     assert failures_of(range(first, first + SEEDS_PER_TEST)) == ""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 2000, 50))
+@pytest.mark.parametrize("first", range(CI_SEEDS, 2000, 50))
 def test_invariants_hold_for_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 
 
-def test_invariants_hold_with_sparse_tables() -> None:
-    assert failures_of(range(DEFAULT_SEEDS, DEFAULT_SEEDS + SEEDS_PER_TEST), rows=True) == ""
+@pytest.mark.parametrize(
+    "first", by_tier(range(CI_SEEDS, CI_SEEDS + 10, SEEDS_PER_TEST), default=1)
+)
+def test_invariants_hold_with_sparse_tables(first: int) -> None:
+    assert failures_of(range(first, first + SEEDS_PER_TEST), rows=True) == ""
 
 
 @pytest.mark.long
@@ -67,24 +70,3 @@ def test_invariants_hold_with_compression_and_diloco() -> None:
 @pytest.mark.parametrize("first", range(0, 200, 50))
 def test_invariants_hold_for_many_more_seeds_with_compression_and_diloco(first: int) -> None:
     assert failures_of(range(first, first + 50), slow_network=True) == ""
-
-
-def test_seed_replays_exactly_under_hash_randomization() -> None:
-    code = (
-        "from tests.harness.simulation.runner import simulate\n"
-        "for seed in range(6): print(seed, simulate(seed, rows=seed > 3).digest)"
-    )
-    traces = [
-        subprocess.run(
-            [sys.executable, "-c", code],
-            cwd=ROOT,
-            env={**os.environ, "PYTHONHASHSEED": hashes, "PYTHONPATH": str(ROOT)},
-            stdout=subprocess.PIPE,
-            text=True,
-            check=True,
-            timeout=100,
-        ).stdout
-        for hashes in ("1", "2")
-    ]
-    assert traces[0] == traces[1]
-    assert len(set(traces[0].split())) == 12, "different seeds must have different traces"

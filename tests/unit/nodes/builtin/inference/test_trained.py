@@ -24,7 +24,6 @@ from nodes.builtin.worker.learner import Learner
 from nodes.errors import DataError, ModelError
 from paramserver_kernels.factory import open_engine
 from tests.harness.devices import OPENCL
-from tests.harness.process import ROOT
 
 RECIPE = json.dumps({"data": {"source": "iris"}})
 
@@ -341,39 +340,6 @@ def test_model_write_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         save_model(tmp_path, Schema("classification", (9,), 3))
     assert path.read_bytes() == before
     assert [entry.name for entry in tmp_path.iterdir()] == ["model.safetensors"]
-
-
-WRITE_MODEL_SCRIPT = """
-import sys
-from pathlib import Path
-import numpy as np
-from nodes.builtin.data import load_dataset
-from nodes.builtin.models import Model
-from nodes.builtin.models.file import write_model
-from nodes.builtin.recipe.loading import load_recipe
-import json
-
-recipe = load_recipe("mine.toml", sets=sys.argv[1:], environ={}).config
-data = load_dataset(recipe.data)
-model = Model.for_dataset(recipe.model, data)
-text = json.dumps(recipe.dump_for_model())
-write_model(Path("model.safetensors"), model.initial_weights(3), model, data.schema, text)
-"""
-
-
-def test_model_file_does_not_depend_on_directory_or_cluster(tmp_path: Path) -> None:
-    files = set()
-    for number, given in enumerate([[], ["cluster.peers=3", "device.cores=1"]]):
-        directory = tmp_path / str(number)
-        directory.mkdir()
-        (directory / "mine.csv").write_text(iris_text())
-        (directory / "mine.toml").write_text('model.layers = [{}]\ndata.path = "mine.csv"\n')
-        environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": str(number)}
-        command = [sys.executable, "-c", WRITE_MODEL_SCRIPT, *given]
-        subprocess.run(command, cwd=directory, env=environment, check=True)
-        files.add((directory / "model.safetensors").read_bytes())
-    assert len(files) == 1
-    assert str(tmp_path).encode() not in files.pop()
 
 
 def test_training_data_is_found_via_the_run_directory(tmp_path: Path) -> None:

@@ -14,7 +14,13 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_files
 from nodes.errors import DataError
 from paramserver.errors import NotReady
-from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
+from tests.unit.nodes.builtin.data.readers.tabular.reading import (
+    columns,
+    error,
+    read,
+    source,
+    write,
+)
 
 
 def test_glob_matches_are_joined_by_column_name_in_natural_order(tmp_path: Path) -> None:

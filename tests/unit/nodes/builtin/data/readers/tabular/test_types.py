@@ -19,7 +19,7 @@ from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.data.tabular.opening import open_frame
 from nodes.errors import DataError
 from tests.harness.tables import feature_names, read_inputs
-from tests.unit.nodes.builtin.data.tabular.reading import (
+from tests.unit.nodes.builtin.data.readers.tabular.reading import (
     columns,
     error,
     read,

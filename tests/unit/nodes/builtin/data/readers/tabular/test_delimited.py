@@ -10,7 +10,13 @@ import pytest
 from nodes.builtin.data import DataConfig, load_dataset
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_files
-from tests.unit.nodes.builtin.data.tabular.reading import columns, error, read, source, write
+from tests.unit.nodes.builtin.data.readers.tabular.reading import (
+    columns,
+    error,
+    read,
+    source,
+    write,
+)
 
 TABLE = {"a": [n / 4 for n in range(30)], "b": list(range(30, 0, -1)), "y": ["red", "grün"] * 15}
 TEXT = "a,b,y\n" + "".join(f"{a},{b},{y}\n" for a, b, y in zip(*TABLE.values(), strict=True))

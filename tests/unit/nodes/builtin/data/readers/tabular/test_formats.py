@@ -10,7 +10,7 @@ import pytest
 from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 
 from nodes.builtin.data.readers import decompression
-from tests.unit.nodes.builtin.data.tabular.reading import (
+from tests.unit.nodes.builtin.data.readers.tabular.reading import (
     columns,
     error,
     read,

@@ -13,7 +13,7 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_files, open_frame
 from nodes.builtin.data.tabular.selection import choose_features
-from tests.unit.nodes.builtin.data.tabular.reading import columns
+from tests.unit.nodes.builtin.data.readers.tabular.reading import columns
 
 ROWS = [
     {"n": 1, "user": {"age": 30, "geo": {"a/b": "DE", "tags": ["x"]}}, "y": {"ok": True}},

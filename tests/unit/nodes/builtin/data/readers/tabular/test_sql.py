@@ -9,7 +9,7 @@ from nodes.builtin.data import DataConfig
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_frame
 from nodes.builtin.data.tabular.source import TabularSource
-from tests.unit.nodes.builtin.data.tabular.reading import (
+from tests.unit.nodes.builtin.data.readers.tabular.reading import (
     columns,
     error,
     source,
