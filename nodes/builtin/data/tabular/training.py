@@ -247,6 +247,8 @@ class _TrainingRows:
         first = next(self.data.batches())
         # Numbers and dates count as 8 bytes, so that the sample is the same in every file format.
         parsed = {name for name, one in self.formats.items() if one.input.kind != "category"}
+        if self.target.encoder is None and pa.types.is_string(first[self.target.name].type):
+            parsed.add(self.target.name)
         sizes = (8 * len(first) if n in parsed else first[n].nbytes for n in first.schema.names)
         size = sample_size(len(first), sum(sizes), SAMPLE_ROWS)
         chosen = np.arange(min(rows, size))
