@@ -1,7 +1,7 @@
 """Opens data of every kind: to train on it, and to apply a trained model to it.
 
-`open_source` is the only place that chooses between the kinds. A new kind implements
-`interface.Source`, and gets a line there.
+This module is the only place that chooses between the kinds. A new kind implements
+`interface.Source`, and gets a line in `open_source`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.arrays.source import ArraySource
 from nodes.builtin.data.config import (
     SOURCE_KEYS,
@@ -26,11 +27,19 @@ from nodes.builtin.data.images.source import ImageSource
 from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
 from nodes.builtin.data.paths import exists, pattern_root
 from nodes.builtin.data.preparation.caching import identify_files, load_prepared
-from nodes.builtin.data.readers.in_memory import is_frame, is_pair
+from nodes.builtin.data.readers.in_memory import (
+    is_batched,
+    is_frame,
+    is_pair,
+    is_sparse_matrix,
+    is_stream,
+    peek,
+)
 from nodes.builtin.data.remote.mirror import Mirror, local_path, local_sources
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.source import TextSource
 from nodes.errors import DataError
+from nodes.run.locations import ARRAYS_FILE, FRAME_FILES
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.config.sections import expand_path
 
@@ -94,6 +103,35 @@ def _input_format(data: Any, schema: Schema, options: InputOptions) -> SourceFor
     if infer_source(data) in TABULAR_FORMATS:
         return "csv"
     return "images" if list_media(data) else "mnist"
+
+
+def save_in_memory(data: Any, directory: Path) -> dict[str, object]:
+    """Write training data that is in memory to files, so that its run can be resumed and evaluated.
+
+    Training then opens those files like any others.
+
+    Args:
+        data: Any kind of `InMemoryData`. An iterable is read once.
+        directory: The run's directory.
+
+    Returns:
+        The recipe values that load the files, by dotted key.
+
+    Raises:
+        DataError: The data is of no supported kind, or is inconsistent.
+        UserError: A file already exists.
+        NotReady: The disk is full, or the directory is not writable.
+    """
+    if is_batched(data):
+        pairs, data = peek(data)
+        if pairs:
+            return write_minibatches(data, directory / ARRAYS_FILE)
+    x = data[0] if isinstance(data, list | tuple) and len(data) in (2, 4) else None
+    if is_stream(data) or is_frame(data) or is_frame(x) or is_sparse_matrix(x):
+        from nodes.builtin.data.tabular.in_memory import write_frames  # slow to import
+
+        return write_frames(data, [directory / name for name in FRAME_FILES])
+    return write_arrays(data, directory / ARRAYS_FILE)
 
 
 def load_dataset(

@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from pathlib import Path
 from typing import cast
 
-from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.readers.in_memory import (
     InMemoryData,
     is_batched,
     is_frame,
     is_spark_frame,
-    is_sparse_matrix,
     is_stream,
-    peek,
 )
 from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.sources import save_in_memory
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.errors import DataError
-from nodes.run.locations import ARRAYS_FILE, FRAME_FILES
+from nodes.run.locations import ARRAYS_FILE, SAVED_DATA_FILES
 from nodes.run.options import PEER_KEYS, expand_ranges
 from nodes.run.resume import without_counts
 from paramserver.base.wording import did_you_mean
@@ -127,33 +125,20 @@ def open_recipe(
         assert recipe is not None  # checked by `sort_sources`
         yield _load_recipe(caller, recipe, flags, model), None
         return
-    pairs = False
-    if is_batched(data):
-        pairs, data = peek(cast(Iterable[object], data))
-    parts = data if isinstance(data, list | tuple) else ()
-    has_frames = len(parts) in (2, 4) and (is_frame(parts[0]) or is_sparse_matrix(parts[0]))
-    is_tabular = (is_stream(data) and not pairs) or is_frame(data) or has_frames
-    names = FRAME_FILES if is_tabular else (ARRAYS_FILE,)
-    paths = [(directory / name).absolute() for name in names]
+    paths = [(directory / name).absolute() for name in SAVED_DATA_FILES]
     try:
-        if is_tabular:
-            from nodes.builtin.data.tabular.in_memory import write_frames  # slow to import
-
-            keys = write_frames(data, paths)
-        elif pairs:
-            keys = write_minibatches(cast(Iterable[object], data), paths[0])
-        else:
-            keys = write_arrays(data, paths[0])
-        for path in paths[: len(parts) // 2 or 1]:
+        keys = save_in_memory(data, directory.absolute())
+        files = [Path(str(keys[key])) for key in ("data.path", "data.test_path") if key in keys]
+        for path in files:
             track(path)
         loaded = _load_recipe(
-            caller, recipe if recipe is not None else paths[0], {**flags, **keys}, model
+            caller, recipe if recipe is not None else files[0], {**flags, **keys}, model
         )
         schema: Schema | None = None
         replaced_keys: list[str] = []  # these files of the recipe must not be read
         if isinstance(data, Dataset):
             schema, replaced_keys = data.schema, ["test_path", "validation_path"]
-        elif len(parts) > 2 and not is_tabular:
+        elif keys["data.source"] == "npz" and not is_batched(data) and len(cast(Sized, data)) > 2:
             replaced_keys = ["test_path"]
         own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
         yield loaded.model_copy(update={"data": own}), schema
