@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from nodes.builtin.models.buffer_plan import LiveRange
-from nodes.builtin.models.graph import INPUT_VERTEX, Source, Vertex
+from nodes.builtin.models.graph import INPUT_VERTEX, Vertex, VertexRef
 from nodes.builtin.models.layers.sparse import SparseLayer
 
 
@@ -52,7 +52,7 @@ class BackwardPlan:
         first = {max(edges) for i, edges in enumerate(consumers) if edges and i not in outputs}
         return cls(tuple(requires_grad), fused, frozenset(first))
 
-    def accumulates(self, index: int, slot: int, source: Source) -> bool:
+    def accumulates(self, index: int, slot: int, source: VertexRef) -> bool:
         """Return True if a vertex must add to its source's gradient instead of overwriting it.
 
         That is the case if the loss or another consumer of the same source writes the gradient earlier
@@ -61,7 +61,7 @@ class BackwardPlan:
         needs_grad = source.vertex != INPUT_VERTEX and self.requires_grad[source.vertex]
         return needs_grad and (index, slot) not in self.first_edges
 
-    def accumulated_size(self, index: int, sources: Sequence[Source]) -> int:
+    def accumulated_size(self, index: int, sources: Sequence[VertexRef]) -> int:
         """Return the scratch space, in elements per example, for a vertex's input gradients.
 
         Only the `sources` for which `accumulates` is True need this space. Their gradients are computed

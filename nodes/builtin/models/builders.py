@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sized
 from typing import Literal
 
 from nodes.builtin.models import sparse_builders
-from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, LayerScope, Source
+from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, LayerScope, VertexRef
 from nodes.builtin.models.layer_config import SPARSE_TYPES, LayerConfig, LayerType
 from nodes.builtin.models.layers.convolution import Conv2d, GroupedConv2d
 from nodes.builtin.models.layers.dense import Dense
@@ -53,7 +53,7 @@ DEFAULT_DECAY = 0.9
 DEFAULT_ALPHAS = {"leaky_relu": LEAKY_RELU_SLOPE, "elu": 1.0, "hard_sigmoid": 1 / 6}
 
 
-def build(scope: LayerScope, config: LayerConfig) -> Source:
+def build(scope: LayerScope, config: LayerConfig) -> VertexRef:
     """Add the vertices of one layer and return its output.
 
     Raises:
@@ -69,7 +69,9 @@ def build(scope: LayerScope, config: LayerConfig) -> Source:
     return _BUILDERS[config.type](scope, config)
 
 
-def _add_fused(scope: LayerScope, config: LayerConfig, add: Callable[[str], Source]) -> Source:
+def _add_fused(
+    scope: LayerScope, config: LayerConfig, add: Callable[[str], VertexRef]
+) -> VertexRef:
     """Add a layer and its activation to the graph, fusing the two if the kernels support that.
 
     `add` adds the layer with the fused activation that it is given by name. An activation that cannot
@@ -90,8 +92,8 @@ def _hidden_activation(scope: LayerScope, config: LayerConfig) -> str:
 
 
 def _add_activation(
-    scope: LayerScope, config: LayerConfig, source: Source, name: str | None = None
-) -> Source:
+    scope: LayerScope, config: LayerConfig, source: VertexRef, name: str | None = None
+) -> VertexRef:
     """Add an activation as a separate vertex after `source`, and return the result.
 
     `name` defaults to the layer's configured activation. The identity adds no vertex.
@@ -121,38 +123,38 @@ def _with_options(config: LayerConfig, layer: BaseLayer) -> BaseLayer:
     return WithoutWeights(layer, frozenset(omitted)) if omitted else layer
 
 
-def _check_axes(scope: LayerScope, key: str, axes: Iterable[int], source: Source) -> None:
+def _check_axes(scope: LayerScope, key: str, axes: Iterable[int], source: VertexRef) -> None:
     if max(axes, default=0) >= len(source.shape):
         raise scope.error(f"{key}: the input {list(source.shape)} has no such axis")
 
 
-def _check_per_axis(scope: LayerScope, key: str, values: Sized, source: Source) -> None:
+def _check_per_axis(scope: LayerScope, key: str, values: Sized, source: VertexRef) -> None:
     if len(values) != len(source.shape):
         raise scope.error(f"{key}: expected one entry for each axis of {list(source.shape)}")
 
 
-def _shared_shape(scope: LayerScope, config: LayerConfig, source: Source) -> Shape:
+def _shared_shape(scope: LayerScope, config: LayerConfig, source: VertexRef) -> Shape:
     """Return the shape of `source`, with each axis in `config.shared_axes` reduced to size 1."""
     shared = config.shared_axes or ()
     _check_axes(scope, "shared_axes", shared, source)
     return tuple(1 if axis in shared else size for axis, size in enumerate(source.shape))
 
 
-def _dense(scope: LayerScope, config: LayerConfig) -> Source:
+def _dense(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     steps = scope.sequence_shape(source, "time_distributed")[0] if config.time_distributed else None
     if config.units is None and not scope.is_output:
         raise scope.error("units: missing: only an output layer may omit it")
     units = config.units or scope.builder.output_units
 
-    def add(name: str) -> Source:
+    def add(name: str) -> VertexRef:
         layer = Dense(source.shape, units, name, steps, config.max_norm)
         return scope.add(_with_options(config, layer), source)
 
     return _add_fused(scope, config, add)
 
 
-def _image_input(scope: LayerScope, config: LayerConfig) -> tuple[Source, tuple[int, int, int]]:
+def _image_input(scope: LayerScope, config: LayerConfig) -> tuple[VertexRef, tuple[int, int, int]]:
     """Return the layer's input, viewed as [channels, height, width], and that shape.
 
     The input of a 1-D layer gets a height of 1.
@@ -171,16 +173,16 @@ def _image_input(scope: LayerScope, config: LayerConfig) -> tuple[Source, tuple[
         raise scope.error(
             f"{config.type} expects {expected}, got {list(source.shape)}{note}: {hint}"
         )
-    return Source(source.vertex, shape), shape
+    return VertexRef(source.vertex, shape), shape
 
 
-def _squeeze_height(config: LayerConfig, source: Source) -> Source:
+def _squeeze_height(config: LayerConfig, source: VertexRef) -> VertexRef:
     if "1d" not in config.type:
         return source
-    return Source(source.vertex, (source.shape[0], source.shape[2]))
+    return VertexRef(source.vertex, (source.shape[0], source.shape[2]))
 
 
-def _convolution(scope: LayerScope, config: LayerConfig) -> Source:
+def _convolution(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, shape = _image_input(scope, config)
     (window, extra), filters = config.window(shape[1:]), config.filters or 1
     if any(extra):
@@ -195,14 +197,14 @@ def _convolution(scope: LayerScope, config: LayerConfig) -> Source:
         source = _squeeze_height(config, scope.add(layer, source))
         return _add_activation(scope, config, source, _hidden_activation(scope, config))
 
-    def add(name: str) -> Source:
+    def add(name: str) -> VertexRef:
         layer = _with_options(config, Conv2d(source.shape, filters, window, name))
         return _squeeze_height(config, scope.add(layer, source))
 
     return _add_fused(scope, config, add)
 
 
-def _pooling(scope: LayerScope, config: LayerConfig) -> Source:
+def _pooling(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, shape = _image_input(scope, config)
     kind: Pooling = "max" if "max" in config.type else "mean"
     return _squeeze_height(
@@ -210,7 +212,7 @@ def _pooling(scope: LayerScope, config: LayerConfig) -> Source:
     )
 
 
-def _batch_norm(scope: LayerScope, config: LayerConfig) -> Source:
+def _batch_norm(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     if len(source.shape) == 2 and config.axis is None:
         raise scope.error(
@@ -226,43 +228,43 @@ def _batch_norm(scope: LayerScope, config: LayerConfig) -> Source:
     layer = _with_options(config, BatchNorm(shape, decay, config.epsilon or DEFAULT_EPSILON))
     if axis:
         layer, shape = TimeDistributed(layer, steps), (steps, *shape)
-    output = scope.add(layer, Source(source.vertex, shape))
-    return _add_activation(scope, config, Source(output.vertex, source.shape))
+    output = scope.add(layer, VertexRef(source.vertex, shape))
+    return _add_activation(scope, config, VertexRef(output.vertex, source.shape))
 
 
-def _layer_norm(scope: LayerScope, config: LayerConfig) -> Source:
+def _layer_norm(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     layer = _with_options(config, LayerNorm(source.shape, config.epsilon or DEFAULT_EPSILON))
     return _add_activation(scope, config, scope.add(layer, source))
 
 
-def _dropout(scope: LayerScope, config: LayerConfig) -> Source:
+def _dropout(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     noise = _shared_shape(scope, config, source) if config.shared_axes else None
     return scope.add(Dropout(source.shape, config.rate or 0.0, noise), source)
 
 
-def _prelu(scope: LayerScope, config: LayerConfig) -> Source:
+def _prelu(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     return scope.add(Prelu(source.shape, _shared_shape(scope, config, source)), source)
 
 
-def _mask(scope: LayerScope, config: LayerConfig) -> Source:
+def _mask(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     return scope.add(Mask(source.shape, config.value or 0.0), source)
 
 
-def _embedding(scope: LayerScope, config: LayerConfig) -> Source:
+def _embedding(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     vocab_size = config.vocab_size or scope.builder.output_units
     return scope.add(DenseEmbedding(source.shape, vocab_size, config.units or 1), source)
 
 
-def _embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:
+def _embedding_bag(scope: LayerScope, config: LayerConfig) -> VertexRef:
     return _add_activation(scope, config, sparse_builders.embedding_bag(scope, config))
 
 
-def _position_embedding(scope: LayerScope, config: LayerConfig) -> Source:
+def _position_embedding(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     scope.sequence_shape(source, config.type)
     return scope.add(PositionEmbedding(source.shape), source)
@@ -270,7 +272,7 @@ def _position_embedding(scope: LayerScope, config: LayerConfig) -> Source:
 
 def _masked_sequence(
     scope: LayerScope, config: LayerConfig
-) -> tuple[tuple[int, int], tuple[Source, ...]]:
+) -> tuple[tuple[int, int], tuple[VertexRef, ...]]:
     """Return the shape (steps, features) of a layer's input sequence, and the layer's inputs.
 
     The first input is the sequence. An optional second input is a mask with one element per step.
@@ -282,10 +284,10 @@ def _masked_sequence(
             f"{config.type} expects a sequence and an optional mask of {steps} "
             f"elements, got {_shapes(scope)}"
         )
-    return (steps, features), (first, *(Source(mask.vertex, (steps,)) for mask in masks))
+    return (steps, features), (first, *(VertexRef(mask.vertex, (steps,)) for mask in masks))
 
 
-def _recurrent(scope: LayerScope, config: LayerConfig) -> Source:
+def _recurrent(scope: LayerScope, config: LayerConfig) -> VertexRef:
     (steps, features), inputs = _masked_sequence(scope, config)
     units, is_hard = config.units or 1, config.recurrent_activation == "hard_sigmoid"
     slope = (config.alpha or DEFAULT_ALPHAS["hard_sigmoid"]) if is_hard else 0.0
@@ -296,8 +298,8 @@ def _recurrent(scope: LayerScope, config: LayerConfig) -> Source:
         cell = Cell(kind, activations, config.reset_after is not False)
         layer = Recurrent(steps, features, units, cell)
 
-    def direction(name: str, *, reverse: bool) -> Source:
-        def add(layer: BaseLayer, *sources: Source, part: str = "") -> Source:
+    def direction(name: str, *, reverse: bool) -> VertexRef:
+        def add(layer: BaseLayer, *sources: VertexRef, part: str = "") -> VertexRef:
             return scope.add(layer, *sources, suffix=".".join(filter(None, (name, part))))
 
         sources = [
@@ -307,7 +309,7 @@ def _recurrent(scope: LayerScope, config: LayerConfig) -> Source:
         source = add(_with_options(config, layer), *sources)
         if config.return_sequences is False:
             last = add(Slice(source.shape, 0, steps - 1, steps), source, part="last")
-            return Source(last.vertex, (units,))
+            return VertexRef(last.vertex, (units,))
         return add(Reverse(source.shape, 0), source, part="flip_output") if reverse else source
 
     if not config.bidirectional:
@@ -317,7 +319,7 @@ def _recurrent(scope: LayerScope, config: LayerConfig) -> Source:
     return scope.add(Concatenate((shape, shape), len(shape) - 1), *both)
 
 
-def _self_attention(scope: LayerScope, config: LayerConfig) -> Source:
+def _self_attention(scope: LayerScope, config: LayerConfig) -> VertexRef:
     (steps, units), (first, *masks) = _masked_sequence(scope, config)
     heads = config.num_heads or 1
     if units % heads:
@@ -329,7 +331,7 @@ def _self_attention(scope: LayerScope, config: LayerConfig) -> Source:
     return scope.add(Dense(attended.shape, units, "identity", steps), attended, suffix="output")
 
 
-def _elementwise_merge(scope: LayerScope, config: LayerConfig) -> Source:
+def _elementwise_merge(scope: LayerScope, config: LayerConfig) -> VertexRef:
     shapes = [source.shape for source in scope.inputs]
     shape = tuple(map(max, zip(*shapes, strict=False)))
     fits = all(len(one) == len(shape) for one in shapes) and all(
@@ -353,7 +355,7 @@ def _elementwise_merge(scope: LayerScope, config: LayerConfig) -> Source:
     return _add_activation(scope, config, scope.add(layer, *inputs))
 
 
-def _concatenate(scope: LayerScope, config: LayerConfig) -> Source:
+def _concatenate(scope: LayerScope, config: LayerConfig) -> VertexRef:
     axis = config.axis or 0
     inputs = [source for source in scope.inputs if source.size]  # data with ids may lack features
     others = {(*s.shape[:axis], *s.shape[axis + 1 :]) for s in inputs}
@@ -366,7 +368,7 @@ def _concatenate(scope: LayerScope, config: LayerConfig) -> Source:
     return scope.add(Concatenate(tuple(source.shape for source in inputs), axis), *inputs)
 
 
-def _slice(scope: LayerScope, config: LayerConfig) -> Source:
+def _slice(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, axis = scope.single_input(), config.axis or 0
     start, stop = config.start or 0, config.stop or 0
     if len(source.shape) <= axis or not start < stop <= source.shape[axis]:
@@ -376,36 +378,36 @@ def _slice(scope: LayerScope, config: LayerConfig) -> Source:
     return scope.add(Slice(source.shape, axis, start, stop), source)
 
 
-def _stack(scope: LayerScope, config: LayerConfig) -> Source:
+def _stack(scope: LayerScope, config: LayerConfig) -> VertexRef:
     if len({source.shape for source in scope.inputs}) != 1:
         raise scope.error(f"stack expects inputs of equal shape, got {_shapes(scope)}")
-    expanded = [Source(source.vertex, (1, *source.shape)) for source in scope.inputs]
+    expanded = [VertexRef(source.vertex, (1, *source.shape)) for source in scope.inputs]
     return scope.add(Concatenate(tuple(source.shape for source in expanded), 0), *expanded)
 
 
-def _unstack(scope: LayerScope, config: LayerConfig) -> Source:
+def _unstack(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, index = scope.single_input(), config.index or 0
     if len(source.shape) < 2 or index >= source.shape[0]:
         raise scope.error(f"unstack index {index} is invalid for shape {list(source.shape)}")
     selected = scope.add(Slice(source.shape, 0, index, index + 1), source)
-    return Source(selected.vertex, source.shape[1:])
+    return VertexRef(selected.vertex, source.shape[1:])
 
 
-def _affine(scope: LayerScope, config: LayerConfig) -> Source:
+def _affine(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     scale = config.factor if config.factor is not None else 1.0
     return scope.add(Affine(source.shape, scale, config.offset or 0.0), source)
 
 
-def _reshape(scope: LayerScope, config: LayerConfig) -> Source:
+def _reshape(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     shape: Shape = config.shape or (source.size,)
     if math.prod(shape) != source.size:
         raise scope.error(f"cannot reshape {list(source.shape)} to {list(shape)}")
-    return Source(source.vertex, shape)
+    return VertexRef(source.vertex, shape)
 
 
-def _transpose(scope: LayerScope, config: LayerConfig) -> Source:
+def _transpose(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     shape, axes = source.shape, config.axes or (1, 0)
     if config.axes is None and len(shape) != 2:
@@ -416,44 +418,44 @@ def _transpose(scope: LayerScope, config: LayerConfig) -> Source:
     if axes != (*range(split, len(shape)), *range(split)):
         return scope.add(layer, source)
     # A rotation of the axes, as from channels last to first, is a faster matrix transposition.
-    matrix = Source(source.vertex, (math.prod(shape[:split]), math.prod(shape[split:])))
-    return Source(scope.add(Transpose(matrix.shape), matrix).vertex, layer.outputs)
+    matrix = VertexRef(source.vertex, (math.prod(shape[:split]), math.prod(shape[split:])))
+    return VertexRef(scope.add(Transpose(matrix.shape), matrix).vertex, layer.outputs)
 
 
-def _flip(scope: LayerScope, config: LayerConfig) -> Source:
+def _flip(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, axis = scope.single_input(), config.axis or 0
     _check_axes(scope, "axis", [axis], source)
     return scope.add(Reverse(source.shape, axis), source)
 
 
-def _pad(scope: LayerScope, config: LayerConfig) -> Source:
+def _pad(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, widths = scope.single_input(), config.widths or ()
     _check_per_axis(scope, "widths", widths, source)
     return scope.add(Pad(source.shape, widths), source)
 
 
-def _upsample(scope: LayerScope, config: LayerConfig) -> Source:
+def _upsample(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, factors = scope.single_input(), config.factors or ()
     _check_per_axis(scope, "factors", factors, source)
     return scope.add(Repeat(source.shape, factors), source)
 
 
-def _l2_norm(scope: LayerScope, config: LayerConfig) -> Source:
+def _l2_norm(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
     return scope.add(UnitNorm(source.shape), source)
 
 
-def _distance(scope: LayerScope, config: LayerConfig) -> Source:
+def _distance(scope: LayerScope, config: LayerConfig) -> VertexRef:
     if len(scope.inputs) != 2 or scope.inputs[0].shape != scope.inputs[1].shape:
         raise scope.error(f"distance expects two inputs of equal shape, got {_shapes(scope)}")
     return scope.add(Distance(scope.inputs[0].shape), *scope.inputs)
 
 
-def _activation(scope: LayerScope, config: LayerConfig) -> Source:
+def _activation(scope: LayerScope, config: LayerConfig) -> VertexRef:
     return _add_activation(scope, config, scope.single_input())
 
 
-def _block(scope: LayerScope, config: LayerConfig) -> Source:
+def _block(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, builder = scope.single_input(), scope.builder
     if not config.time_distributed:
         return _repeat_block(scope, config, source)
@@ -461,12 +463,12 @@ def _block(scope: LayerScope, config: LayerConfig) -> Source:
         raise scope.error(f"time_distributed expects [steps, …], got {list(source.shape)}")
     outer, steps = builder.steps, source.shape[0]
     builder.steps = (outer or 1) * steps
-    output = _repeat_block(scope, config, Source(source.vertex, source.shape[1:]))
+    output = _repeat_block(scope, config, VertexRef(source.vertex, source.shape[1:]))
     builder.steps = outer
-    return Source(output.vertex, (steps, *output.shape))
+    return VertexRef(output.vertex, (steps, *output.shape))
 
 
-def _repeat_block(scope: LayerScope, config: LayerConfig, source: Source) -> Source:
+def _repeat_block(scope: LayerScope, config: LayerConfig, source: VertexRef) -> VertexRef:
     for repeat in range(config.repeat or 1):
         sources = scope.builder.add_layers(
             config.layers or (),
@@ -484,7 +486,7 @@ def _shapes(scope: LayerScope) -> str:
     return ", ".join(str(list(source.shape)) for source in scope.inputs)
 
 
-_BUILDERS: dict[LayerType, Callable[[LayerScope, LayerConfig], Source]] = {
+_BUILDERS: dict[LayerType, Callable[[LayerScope, LayerConfig], VertexRef]] = {
     "dense": _dense,
     "conv1d": _convolution,
     "conv2d": _convolution,

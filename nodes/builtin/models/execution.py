@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from nodes.builtin.models.backward_plan import VertexBuffers, live_ranges
 from nodes.builtin.models.buffer_plan import assign_offsets
-from nodes.builtin.models.graph import INPUT_VERTEX, Source
+from nodes.builtin.models.graph import INPUT_VERTEX, VertexRef
 from nodes.builtin.models.layers.interface import InputGrad, LayerContext
 from nodes.builtin.models.model import Model
 from nodes.builtin.models.row_buffers import RowBuffers
@@ -177,7 +177,7 @@ class Activations:
         offset = rows * plan.accumulated_size(index, sources[:slot])
         return InputGrad(self._partial_grads[index].view(offset, shape), "identity")
 
-    def _read(self, source: Source, x: Array) -> Array:
+    def _read(self, source: VertexRef, x: Array) -> Array:
         """Return the vertex output or model input that `source` refers to, in the source's shape."""
         array = x if source.vertex == INPUT_VERTEX else self._outputs[source.vertex]
         return array.view(0, (x.shape[0], *source.shape))

@@ -30,7 +30,7 @@ INPUT_NAME = "input"
 """The name by which layers refer to the model's input or, inside a block, to the block's input."""
 
 
-class Source(NamedTuple):
+class VertexRef(NamedTuple):
     """A reference to a vertex's output or to the model's input.
 
     Attributes:
@@ -64,7 +64,7 @@ class Vertex:
     name: str
     type: str
     layer: BaseLayer
-    sources: tuple[Source, ...]
+    sources: tuple[VertexRef, ...]
     frozen: bool
     layer_index: int
 
@@ -79,12 +79,12 @@ class Head:
         weight: The factor of this loss in the total loss.
     """
 
-    source: Source
+    source: VertexRef
     loss: Loss
     weight: float
 
 
-def feature_indices(vertices: Sequence[Vertex], source: Source) -> npt.NDArray[np.intp] | None:
+def feature_indices(vertices: Sequence[Vertex], source: VertexRef) -> npt.NDArray[np.intp] | None:
     """Return which of the model's input features `source` holds, as their indices.
 
     The result is None if the values have passed through any layer other than a slice.
@@ -113,7 +113,7 @@ class GraphBuilder:
             have the shapes of one step.
     """
 
-    build: Callable[[LayerScope, LayerConfig], Source]
+    build: Callable[[LayerScope, LayerConfig], VertexRef]
     output_units: int
     features: int
     ids: IdSchema | None
@@ -125,13 +125,13 @@ class GraphBuilder:
     def add_layers(
         self,
         layers: Sequence[LayerConfig],
-        inputs: Mapping[str, Source],
+        inputs: Mapping[str, VertexRef],
         outputs: Container[str],
         *,
         key: str = "model.layers",
         prefix: str = "",
         frozen: bool = False,
-    ) -> dict[str, Source]:
+    ) -> dict[str, VertexRef]:
         """Add the vertices of a list of layers.
 
         Args:
@@ -204,17 +204,17 @@ class LayerScope:
     type: str
     key: str
     name: str
-    inputs: tuple[Source, ...]
+    inputs: tuple[VertexRef, ...]
     is_output: bool
     frozen: bool
 
-    def single_input(self) -> Source:
+    def single_input(self) -> VertexRef:
         """Return the layer's only input, or raise ModelError if it does not have exactly one."""
         if len(self.inputs) != 1:
             raise self.error(f"expects one input, got {len(self.inputs)}")
         return self.inputs[0]
 
-    def sequence_shape(self, source: Source, consumer: str) -> tuple[int, int]:
+    def sequence_shape(self, source: VertexRef, consumer: str) -> tuple[int, int]:
         """Return the (steps, features) of `source`, or raise ModelError if it is not a sequence."""
         if len(source.shape) != 2:
             raise self.error(
@@ -222,7 +222,7 @@ class LayerScope:
             )
         return source.shape[0], source.shape[1]
 
-    def add(self, layer: BaseLayer, *sources: Source, suffix: str = "") -> Source:
+    def add(self, layer: BaseLayer, *sources: VertexRef, suffix: str = "") -> VertexRef:
         """Add a vertex that applies `layer` to `sources`, and return its output.
 
         If a configured layer expands to several vertices, `suffix` gives each a unique name.
@@ -231,11 +231,11 @@ class LayerScope:
         vertices, outputs = self.builder.vertices, layer.outputs
         if (steps := self.builder.steps) is not None:
             layer = time_distributed(layer, steps)
-            sources = tuple(Source(one.vertex, (steps, *one.shape)) for one in sources)
+            sources = tuple(VertexRef(one.vertex, (steps, *one.shape)) for one in sources)
         vertices.append(
             Vertex(name, self.type, layer, sources, self.frozen, self.builder.layer_index)
         )
-        return Source(len(vertices) - 1, outputs)
+        return VertexRef(len(vertices) - 1, outputs)
 
     def error(self, text: str) -> ModelError:
         """Return a ModelError whose message starts with this layer's key."""

@@ -17,7 +17,14 @@ from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.builders import build
 from nodes.builtin.models.checks import check_data, check_inputs, check_outputs, check_trainable
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
-from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Source, Vertex
+from nodes.builtin.models.graph import (
+    INPUT_NAME,
+    INPUT_VERTEX,
+    GraphBuilder,
+    Head,
+    Vertex,
+    VertexRef,
+)
 from nodes.builtin.models.initialization import initialize
 from nodes.builtin.models.layers.interface import BaseLayer, Shape, Weight
 from nodes.builtin.models.layers.merging import Slice
@@ -303,14 +310,14 @@ class Model:
             for (name, spec), own in zip(self.sparse_tables.items(), seeds, strict=True)
         }
 
-    def _split_inputs(self, builder: GraphBuilder) -> dict[str, Source]:
+    def _split_inputs(self, builder: GraphBuilder) -> dict[str, VertexRef]:
         """Return the model's inputs by name.
 
         If the model has several inputs, this method adds a vertex for each, which selects the input's
         consecutive range of the features.
         """
         if self.config.inputs is None:
-            return {INPUT_NAME: Source(INPUT_VERTEX, self.shape)}
+            return {INPUT_NAME: VertexRef(INPUT_VERTEX, self.shape)}
         sizes = [math.prod(shape) for shape in self.config.inputs.values()]
         if sum(sizes) != self.inputs:
             raise ModelError(
@@ -320,11 +327,11 @@ class Model:
         sources, start = {}, 0
         for (name, shape), size in zip(self.config.inputs.items(), sizes, strict=True):
             part = Slice((self.inputs,), 0, start, start + size)
-            data = Source(INPUT_VERTEX, (self.inputs,))
+            data = VertexRef(INPUT_VERTEX, (self.inputs,))
             builder.vertices.append(
                 Vertex(name, "slice", part, (data,), frozen=False, layer_index=0)
             )
-            sources[name] = Source(len(builder.vertices) - 1, shape)
+            sources[name] = VertexRef(len(builder.vertices) - 1, shape)
             start += size
         return sources
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.builtin.models.graph import INPUT_VERTEX, LayerScope, Source
+from nodes.builtin.models.graph import INPUT_VERTEX, LayerScope, VertexRef
 from nodes.builtin.models.layer_config import LayerConfig
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.merging import ElementwiseMerge
@@ -15,10 +15,10 @@ DEFAULT_RANK = 8
 EMBEDDING_INIT_SCALE = 0.01
 
 
-def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
+def linear_model(scope: LayerScope, config: LayerConfig) -> VertexRef:
     """Add the vertices of a `sparse_linear` or `factorization_machine` layer, and return its output.
 
-    The output is the sum of up to three terms. The first is computed from the layer's own sparse table.
+    The output is the sum of up to three parts. The first is computed from the layer's own sparse table.
     The second, if the layer has `inputs`, is the pairwise interactions of those embeddings. The third,
     if the data has dense features, is a linear function of them.
     """
@@ -38,24 +38,26 @@ def linear_model(scope: LayerScope, config: LayerConfig) -> Source:
                 f"each of the {units} outputs needs its own factors, but the input has {size} per "
                 f"field: set its units to a multiple of {units}"
             )
-        factors = Source(embeddings.vertex, (fields, units, size // units))
+        factors = VertexRef(embeddings.vertex, (fields, units, size // units))
         summands.append(scope.add(Interactions(width), factors, suffix="interactions"))
     if builder.features:
         dense = WithoutWeights(Dense((builder.features,), width), frozenset({"bias"}))
-        summands.append(scope.add(dense, Source(INPUT_VERTEX, (builder.features,)), suffix="dense"))
+        summands.append(
+            scope.add(dense, VertexRef(INPUT_VERTEX, (builder.features,)), suffix="dense")
+        )
     if len(summands) == 1:
         return summands[0]
     return scope.add(ElementwiseMerge((width,), "add"), *summands, suffix="sum")
 
 
-def embedding_bag(scope: LayerScope, config: LayerConfig) -> Source:
+def embedding_bag(scope: LayerScope, config: LayerConfig) -> VertexRef:
     """Add an `embedding_bag` layer, without its activation."""
     bag = BagSpec(config.units or 1, mean=config.pooling == "mean")
     spec = _rows_spec(scope, config, bag.columns, EMBEDDING_INIT_SCALE)
     return scope.add(SparseBag(scope.name, spec, bag, bag.units, bias=False))
 
 
-def sparse_embedding(scope: LayerScope, config: LayerConfig) -> Source:
+def sparse_embedding(scope: LayerScope, config: LayerConfig) -> VertexRef:
     """Add a `sparse_embedding` layer."""
     spec = _rows_spec(scope, config, config.units or 1, EMBEDDING_INIT_SCALE)
     assert scope.builder.ids is not None

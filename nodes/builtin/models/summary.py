@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sized
 from typing import NamedTuple
 
-from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, Source
+from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, VertexRef
 from nodes.builtin.models.layers.interface import Shape
 from nodes.builtin.models.model import Model
 
@@ -44,7 +44,7 @@ def summarize(model: Model, tables: Mapping[str, Sized] | None = None) -> list[L
     widths = {name: spec.dim for name, spec in model.sparse_tables.items()}
     counts = {name: len(table) for name, table in (tables or {}).items()}
 
-    def describe(source: Source) -> tuple[str, Shape]:
+    def describe(source: VertexRef) -> tuple[str, Shape]:
         return INPUT_NAME if source.vertex == INPUT_VERTEX else model.vertices[
             source.vertex
         ].name, source.shape

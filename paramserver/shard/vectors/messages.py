@@ -22,9 +22,9 @@ Coefficient = Annotated[float, Field(allow_inf_nan=False)]
 
 
 class Summand(NamedTuple):
-    """One term of a linear combination: ``coefficient * vector``.
+    """One summand of a linear combination: ``coefficient * vector``.
 
-    If ``factor`` is set, the term is also multiplied elementwise by the vector with that ID.
+    If ``factor`` is set, the summand is also multiplied elementwise by the vector with that ID.
     """
 
     coefficient: Coefficient

@@ -50,7 +50,7 @@ NESTED_SIZE_FILE = "nested-size"
 """Holds the bytes in an entry's subdirectories, which may have too many files to scan."""
 
 
-class Lease:
+class EntryLock:
     """A directory of the cache that is not evicted until `release` or garbage collection.
 
     Attributes:
@@ -115,14 +115,14 @@ class Cache:
         """Return the directory of the dataset whose manifest has this hash; it may not exist."""
         return self.directory / "datasets" / digest
 
-    def lease(self, digest: str) -> Lease:
+    def hold(self, digest: str) -> EntryLock:
         """Create a dataset's directory if necessary, and protect it from eviction.
 
         Raises:
             NotReady: The cache is not writable.
         """
         with self.writing():
-            return Lease(self.path(digest))
+            return EntryLock(self.path(digest))
 
     @contextlib.contextmanager
     def scratch(self) -> Iterator[Path]:
@@ -131,12 +131,12 @@ class Cache:
         Raises:
             NotReady: The cache is not writable.
         """
-        lease = self.lease(TEMPORARY_PREFIX + secrets.token_hex(8))
+        entry = self.hold(TEMPORARY_PREFIX + secrets.token_hex(8))
         try:
-            yield lease.path
+            yield entry.path
         finally:
-            shutil.rmtree(lease.path, ignore_errors=True)
-            lease.release()
+            shutil.rmtree(entry.path, ignore_errors=True)
+            entry.release()
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -158,7 +158,7 @@ class Cache:
             return None
 
     def remember(self, key: str, digest: str, record: bytes) -> None:
-        """Link a source's key to a leased dataset. A failure only costs another preparation."""
+        """Link a source's key to a locked dataset. A failure only costs another preparation."""
         link, path = self.directory / "sources" / key, self.path(digest) / f"{key}.json"
         with contextlib.suppress(OSError):
             write_atomic(path, record)

@@ -65,7 +65,7 @@ class BlockStore:
             raise DataError(f"{digest!r:.80} is not the hash of a dataset's manifest")
         self.digest, self.fetch = digest, fetch
         self._cache, self._room = cache, Reservation(cache)
-        self._lease = cache.lease(digest)
+        self._entry = cache.hold(digest)
         self.manifest = Manifest.from_bytes(self._read_manifest())
         self._infos = {info.hash: info for info in self.manifest.blocks}
         self._loading = {name: threading.Lock() for name in self._infos}
@@ -77,7 +77,7 @@ class BlockStore:
 
     def path(self, digest: str) -> Path:
         """Return the file of the manifest or of a block."""
-        return self._lease.path / (
+        return self._entry.path / (
             MANIFEST_FILE if digest == self.digest else digest + BLOCK_SUFFIX
         )
 
@@ -146,7 +146,7 @@ class BlockStore:
         with self._lock:
             self._wanted.clear()
             self._open.clear()
-        self._lease.release()
+        self._entry.release()
 
     def _prefetch(self) -> None:
         while True:

@@ -174,13 +174,13 @@ class BlockWriter:
             manifest = self._manifest(*self._write_training_rows())
             content = manifest.to_bytes()
             digest = content_hash(content)
-            lease = self._cache.lease(digest)
+            entry = self._cache.hold(digest)
             # Existing files are replaced, which repairs damaged ones.
             for file in {block.hash + BLOCK_SUFFIX for block in manifest.blocks}:
-                (self._directory / file).replace(lease.path / file)
-            write_atomic(lease.path / MANIFEST_FILE, content)
+                (self._directory / file).replace(entry.path / file)
+            write_atomic(entry.path / MANIFEST_FILE, content)
         dataset = Dataset(self._name, manifest.data_schema, BlockStore(self._cache, digest))
-        lease.release()
+        entry.release()
         return dataset
 
     def _check_layout(self, rows: Block) -> None:

@@ -60,15 +60,15 @@ class Mirror:
             NotReady: The store is unreachable, or the disk is full.
         """
         cache = Cache.default()
-        lease = cache.lease(self.identity)
-        root = lease.path / "objects" / self._url.parts[1]
+        entry = cache.hold(self.identity)
+        root = entry.path / "objects" / self._url.parts[1]
         try:
             with cache.writing():
                 missing = [item for item in self._objects if _size(root / item.key) != item.size]
                 if missing:
                     cache.make_room(sum(item.size for item in missing))
                     total = sum(item.size for item in self._objects)
-                    (lease.path / NESTED_SIZE_FILE).write_text(str(total))
+                    (entry.path / NESTED_SIZE_FILE).write_text(str(total))
                     with cache.scratch() as scratch:
                         self._download(missing, root, scratch)
             with replace_in_echo(str(root), self._url.bucket):
@@ -76,7 +76,7 @@ class Mirror:
         except DataError as error:
             raise DataError(str(error).replace(str(root), self._url.bucket)) from None
         finally:
-            lease.release()
+            entry.release()
 
     def _find(self) -> list[ObjectInfo]:
         key = self._url.key

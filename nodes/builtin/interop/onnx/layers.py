@@ -11,7 +11,7 @@ import numpy as np
 
 from nodes.builtin.interop.onnx import activations, sequences
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor, ints
-from nodes.builtin.models.graph import INPUT_VERTEX, Source
+from nodes.builtin.models.graph import INPUT_VERTEX, VertexRef
 from nodes.builtin.models.layers import elementwise, merging, rearranging
 from nodes.builtin.models.layers.convolution import Conv2d, GroupedConv2d
 from nodes.builtin.models.layers.dense import Dense
@@ -54,7 +54,7 @@ def add_network(
     """
     values = {INPUT_VERTEX: (x, shape)}
 
-    def read(source: Source) -> Tensor:
+    def read(source: VertexRef) -> Tensor:
         value, has = values[source.vertex]
         return value if has == source.shape else g.reshape(value, *source.shape)
 

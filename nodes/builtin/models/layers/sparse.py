@@ -116,7 +116,7 @@ class SparseEmbedding(SparseLayer):
 
 @dataclass(frozen=True)
 class Interactions(BaseLayer):
-    """Computes the pairwise interaction term of a factorization machine from embeddings.
+    """Computes the pairwise interactions of a factorization machine from embeddings.
 
     The input has the shape [fields, units, rank]. For each unit, the output is the sum of the dot
     products of all pairs of fields.

@@ -118,7 +118,7 @@ def _fetch(frame: Any) -> Iterator[pa.RecordBatch]:
 
     limit = CHUNK_BYTES
 
-    # Nested, so that it is shipped by value: peers on another engine leave executors without us.
+    # Nested, so that it is shipped by value: peers started elsewhere leave executors without us.
     def serialize(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         key = TaskContext.get().partitionId() << 32
         for batch in batches:
