@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import KW_ONLY, dataclass
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
@@ -59,6 +60,7 @@ async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
     return False
 
 
+@dataclass(eq=False, repr=False)
 class FailureDetector:
     """Keeps a connection to each monitored peer and, on the leader, probes it.
 
@@ -76,22 +78,15 @@ class FailureDetector:
         replies: The reply of each member that responded to its latest probe.
     """
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        pool: ConnectionPool,
-        view: MapView,
-        me: PeerId,
-        timeout: float,
-        *,
-        hosts_coordinator: bool,
-    ) -> None:
-        self._coordinator = coordinator
-        self._pool = pool
-        self._view = view
-        self._hosts_coordinator = hosts_coordinator
-        self._me = me
-        self._timeout = timeout
+    coordinator: Coordinator
+    pool: ConnectionPool
+    view: MapView
+    me: PeerId
+    timeout: float
+    _: KW_ONLY
+    hosts_coordinator: bool
+
+    def __post_init__(self) -> None:
         self._changes = Notifier()
         self._dirty = False
         self._watched: dict[PeerId, tuple[str, asyncio.Task[None]]] = {}
@@ -104,7 +99,7 @@ class FailureDetector:
         self.replies: dict[PeerId, ProbeReply] = {}
 
     def __repr__(self) -> str:
-        return f"<FailureDetector of {self._me}, monitoring {len(self._watched)} peers>"
+        return f"<FailureDetector of {self.me}, monitoring {len(self._watched)} peers>"
 
     @property
     def unreachable(self) -> frozenset[PeerId]:
@@ -124,7 +119,7 @@ class FailureDetector:
     @property
     def unconfirmed(self) -> frozenset[PeerId]:
         """The members that have not responded to this leader's most recent probe."""
-        others = self._members().keys() - {self._me}
+        others = self._members().keys() - {self.me}
         return frozenset(peer for peer in others if self._missed.get(peer) != 0)
 
     @property
@@ -136,7 +131,7 @@ class FailureDetector:
     @property
     def has_probed_all(self) -> bool:
         """True once every other member has responded to a probe of this leader, or missed one."""
-        return self._members().keys() - {self._me} <= self._missed.keys()
+        return self._members().keys() - {self.me} <= self._missed.keys()
 
     def _peers_that_missed(self, missed: int) -> set[PeerId]:
         """Return the peers that missed at least ``missed`` consecutive probes."""
@@ -150,12 +145,12 @@ class FailureDetector:
         peers count only if all peers are like that and one of them could take over as leader.
         """
         silent, watched = self._peers_that_missed(missed), self._watched.keys()
-        known = watched & (self._seen_alive | {member.id for member in self._view.map.members})
-        if not known and not self._hosts_coordinator:
+        known = watched & (self._seen_alive | {member.id for member in self.view.map.members})
+        if not known and not self.hosts_coordinator:
             known = set(watched)
         addresses = {peer: self._watched[peer][0] for peer in known}
         hosts = {peer: address.rpartition(":")[0] for peer, address in addresses.items()}
-        mine = self._coordinator.members.own_info
+        mine = self.coordinator.members.own_info
         own_host = mine.address.rpartition(":")[0] if mine is not None else None
         # In a single-host cluster, each peer is its own failure domain.
         domains = {peer: host for peer, host in hosts.items() if host != own_host} or addresses
@@ -197,7 +192,7 @@ class FailureDetector:
                     self._watch(peer, address)
                 for peer in suspects:
                     await self._remove(peer, known[peer])
-                if self._coordinator.election.leads and self._majority_missed(MAX_MISSED_PROBES):
+                if self.coordinator.election.leads and self._majority_missed(MAX_MISSED_PROBES):
                     await self._step_down()
                 await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
         finally:
@@ -207,17 +202,17 @@ class FailureDetector:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _leader(self) -> dict[PeerId, str]:
-        leader = self._coordinator.leader()
+        leader = self.coordinator.leader()
         return {leader.id: leader.address} if leader else {}
 
     def _members(self) -> dict[PeerId, str]:
-        members = self._coordinator.members.current.values()
+        members = self.coordinator.members.current.values()
         return {member.id: member.address for member in members}
 
     def _targets(self) -> dict[PeerId, str]:
         """Return the addresses to monitor: all other members on the leader, otherwise the leader."""
-        peers = self._members() if self._coordinator.election.leads else self._leader()
-        peers.pop(self._me, None)
+        peers = self._members() if self.coordinator.election.leads else self._leader()
+        peers.pop(self.me, None)
         return peers
 
     def _watch(self, peer: PeerId, address: str) -> None:
@@ -245,7 +240,7 @@ class FailureDetector:
             while True:
                 next_at = loop.time() + PROBE_INTERVAL
                 before = self._missed.get(peer)
-                if self._coordinator.election.leads:
+                if self.coordinator.election.leads:
                     if probe is None:
                         probe = asyncio.create_task(self._send_probe(peer, address))
                     await asyncio.wait((probe,), timeout=PROBE_INTERVAL)
@@ -275,7 +270,7 @@ class FailureDetector:
     async def _send_probe(self, peer: PeerId, address: str) -> bool | None:
         """Return whether a peer responds to a probe, or None if it cannot be probed now."""
         try:
-            self.replies[peer] = await self._pool.request(address, Probe(), timeout=self._timeout)
+            self.replies[peer] = await self.pool.request(address, Probe(), timeout=self.timeout)
         except RequestFailed:
             return False
         except ParamserverError as error:
@@ -321,7 +316,7 @@ class FailureDetector:
                 may merely advertise a wrong address.
         """
         try:
-            connection = await self._pool.connection(address, self._timeout)
+            connection = await self.pool.connection(address, self.timeout)
         except NotReady as error:
             log.debug("cannot connect to %s: %s", peer, error)
             return None
@@ -349,15 +344,15 @@ class FailureDetector:
     async def _step_down(self) -> None:
         """Step down if another candidate exists; a failed attempt is retried on the next check."""
         try:
-            if await self._coordinator.election.step_down():
+            if await self.coordinator.election.step_down():
                 log.warning("stepping down as leader: most peers are not responding to this peer")
         except StoreError as error:
             log.debug("failed to step down as leader: %s", error)
 
     async def _remove(self, peer: PeerId, address: str) -> None:
         """Delete a suspect's coordinator nodes if it is still gone; retried on the next check."""
-        coordinator, leader = self._coordinator, self._leader()
-        if peer not in leader and not self._coordinator.election.leads:
+        coordinator, leader = self.coordinator, self._leader()
+        if peer not in leader and not self.coordinator.election.leads:
             return
         try:
             await self._connect(peer, address)

@@ -24,6 +24,7 @@ from pydantic import (
 )
 
 from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
 from paramserver.cluster.leader.placement import place
 from paramserver.config.spec.models import FrozenModel
@@ -368,6 +369,14 @@ class ClusterMap(FrozenModel):
                 first += block.slices
         return slices
 
+    def revised(self, **changes: object) -> ClusterMap:
+        """Return a copy with the next revision and with the given fields replaced, unvalidated."""
+        return self.model_copy(update={"revision": self.revision + 1, **changes})
+
+    def _validated(self) -> ClusterMap:
+        """Return an equal map, or raise `ValidationError` if this map is inconsistent."""
+        return ClusterMap(**dict(self))
+
     def with_table(
         self,
         name: str,
@@ -406,14 +415,7 @@ class ClusterMap(FrozenModel):
             creation=creation,
             replicas=replicas,
         )
-        return ClusterMap(
-            revision=revision,
-            members=tuple(members),
-            tables={**self.tables, name: entry},
-            runs=self.runs,
-            queue=self.queue,
-            restored=self.restored,
-        )
+        return self.revised(members=tuple(members), tables=self.tables | {name: entry})._validated()
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
         """Return the next map, with a run's table and a scheduler on the first slice's chain."""
@@ -437,15 +439,13 @@ class ClusterMap(FrozenModel):
     def without_table(self, table: str) -> ClusterMap:
         """Return the next map, without ``table``."""
         tables = {name: entry for name, entry in self.tables.items() if name != table}
-        return self.model_copy(update={"revision": self.revision + 1, "tables": tables})
+        return self.revised(tables=tables)
 
     def without_run(self, run: str) -> ClusterMap:
         """Return the next map, without an active run and its tables."""
         runs = {name: entry for name, entry in self.runs.items() if name != run}
         tables = {name: e for name, e in self.tables.items() if name not in self.runs[run].tables}
-        return self.model_copy(
-            update={"revision": self.revision + 1, "tables": tables, "runs": runs}
-        )
+        return self.revised(tables=tables, runs=runs)
 
     @property
     def chains(self) -> list[Chain]:
@@ -522,14 +522,7 @@ class ClusterMap(FrozenModel):
             )
             for name, entry in self.tables.items()
         }
-        return ClusterMap(
-            revision=self.revision + 1,
-            members=tuple(members),
-            tables=tables,
-            runs=runs,
-            queue=self.queue,
-            restored=self.restored,
-        )
+        return self.revised(members=tuple(members), tables=tables, runs=runs)._validated()
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
         """Sort shards by the elements that they hold, then by those that they are the primary of."""
@@ -622,3 +615,29 @@ def read_map(document: object) -> ClusterMap:
     if cluster_map.revision == MAX_SAFE_INTEGER:
         raise InvalidDocument("revision: has reached its maximum")
     return cluster_map
+
+
+def position_in(chain: Chain, me: PeerId) -> Position | None:
+    """Return the position of peer ``me`` in a chain, or None if it is not in the chain."""
+    order = [member.id for member in chain.all_members]
+    if me not in order:
+        return None
+    depth = order.index(me)
+    successor = order[depth + 1] if depth + 1 < len(order) else None
+    if depth == len(chain.members):
+        return Position(chain.chain_version, ReplicaRole.JOINING, depth=depth)
+    role = ReplicaRole.BACKUP if depth else ReplicaRole.PRIMARY
+    successor_joining = successor is not None and depth + 1 == len(chain.members)
+    return Position(chain.chain_version, role, successor, successor_joining, depth, chain.handoff)
+
+
+def positions_of(cluster_map: ClusterMap, table: str, me: PeerId) -> dict[int, Position]:
+    """Return the position of peer ``me`` for each slice of ``table`` that it replicates, by index."""
+    positions: dict[int, Position] = {}
+    first = 0
+    for chain in cluster_map.chains_of(table):
+        position = position_in(chain, me)
+        if position is not None:
+            positions.update(dict.fromkeys(range(first, first + chain.slices), position))
+        first += chain.slices
+    return positions

@@ -160,8 +160,7 @@ class RemoteMap:
     @property
     def view(self) -> MapView:
         """The newest known cluster map."""
-        if self._closed:
-            raise ClientClosed(CLIENT_CLOSED_MESSAGE)
+        self._raise_if_closed()
         return self._view
 
     def _raise_if_closed(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from paramserver.cluster.coordination.documents import Document
 from paramserver.config.spec.run import RunSpec
@@ -27,7 +28,7 @@ class RunSpecs:
             version = (document.version, document.request)
             cached = previous.get(name)
             if cached is None or cached[0] != version:
-                cached = version, _parse(name, document)
+                cached = version, document.parse(partial(read_spec, name))
             self._parsed[name] = cached
         return {n: s for n, (_, s) in self._parsed.items() if not isinstance(s, InvalidDocument)}
 
@@ -47,12 +48,3 @@ def read_spec(name: str, config: object) -> RunSpec:
     if spec.name != name:
         raise InvalidDocument(f"name: must match the name of its coordinator node, not {spec.name}")
     return spec
-
-
-def _parse(name: str, document: Document) -> RunSpec | InvalidDocument:
-    if isinstance(document.value, InvalidDocument):
-        return document.value
-    try:
-        return read_spec(name, document.value)
-    except InvalidDocument as error:
-        return InvalidDocument(str(error))

@@ -32,19 +32,11 @@ class StoredMap:
         if document is None:
             return ClusterMap()
         if self._cached is None or self._cached[0] != document.written:
-            self._cached = document.written, self._parse(document.value)
+            self._cached = document.written, document.parse(read_map)
         result = self._cached[1]
         if isinstance(result, InvalidDocument):
             raise InvalidDocument(f"invalid cluster map: {result}")
         return result
-
-    def _parse(self, value: object) -> ClusterMap | InvalidDocument:
-        if isinstance(value, InvalidDocument):
-            return value
-        try:
-            return read_map(value)
-        except InvalidDocument as error:
-            return InvalidDocument(str(error))
 
     def read_if_newer(self, document: Document | None) -> ClusterMap | None:
         """Return the map in ``document`` if it is newer than the cached map, otherwise None.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from difflib import get_close_matches
 
 from pydantic import BaseModel, ValidationError
@@ -50,7 +49,9 @@ def format_error(detail: ErrorDetails, model: type[BaseModel]) -> str:
     if kind == "missing":
         return "missing"
     if kind in _LIMITS:
-        return _format_limit(kind, context) + f", not {_short_repr(given)}"
+        bound, words = _LIMITS[kind]
+        rule = _ZERO_LIMITS.get((bound, context[bound]), f"must be {words} {context[bound]}")
+        return f"{rule}, not {_short_repr(given)}"
     expected = _EXPECTED.get(kind)
     return f"must be {expected}, not {_short_repr(given)}" if expected else str(detail["msg"])
 
@@ -73,17 +74,14 @@ _EXPECTED = {
     "string_pattern_mismatch": "made of letters, digits, dots, dashes and underscores",
 }
 
-_LIMITS = ("greater_than", "greater_than_equal", "less_than", "less_than_equal")
-
-
-def _format_limit(kind: str, context: Mapping[str, object]) -> str:
-    if kind == "greater_than":
-        return "must be positive" if context["gt"] == 0 else f"must be greater than {context['gt']}"
-    if kind == "greater_than_equal":
-        return "must not be negative" if context["ge"] == 0 else f"must be at least {context['ge']}"
-    if kind == "less_than":
-        return f"must be less than {context['lt']}"
-    return f"must be at most {context['le']}"
+_LIMITS = {
+    "greater_than": ("gt", "greater than"),
+    "greater_than_equal": ("ge", "at least"),
+    "less_than": ("lt", "less than"),
+    "less_than_equal": ("le", "at most"),
+}
+"""For each error about a bound, the bound's key in the error's context, and its wording."""
+_ZERO_LIMITS = {("gt", 0): "must be positive", ("ge", 0): "must not be negative"}
 
 
 def _short_repr(value: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
@@ -12,19 +13,8 @@ ManagerName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
 
 MIN_PEER_BYTES = 100 << 20
 """Minimum memory use of one peer."""
-_RESERVED_SBATCH_OPTIONS = frozenset(
-    {
-        "array",
-        "clusters",
-        "error",
-        "job-name",
-        "nodes",
-        "ntasks",
-        "output",
-        "requeue",
-        "wait",
-        "wrap",
-    }
+_RESERVED_SBATCH_OPTION = re.compile(
+    r"--(array|clusters|error|job-name|nodes|ntasks|output|requeue|wait|wrap)(=|\Z)"
 )
 
 
@@ -79,8 +69,8 @@ def _minutes_as_text(value: object) -> object:
 def _check_sbatch_option(option: str) -> str:
     if not option.startswith("--"):
         raise ValueError(f"{option!r} is not a long option, such as --constraint=a100")
-    if (name := option[2:].partition("=")[0]) in _RESERVED_SBATCH_OPTIONS:
-        raise ValueError(f"--{name} cannot be changed: each peer is one job with one task")
+    if reserved := _RESERVED_SBATCH_OPTION.match(option):
+        raise ValueError(f"--{reserved[1]} cannot be changed: each peer is one job with one task")
     return option
 
 

@@ -53,17 +53,13 @@ class ConfigLayers:
         """Add the environment variables that set a key; see `paramserver.config.loading.load`."""
         for variable, text in sorted(environ.items()):
             if variable in aliases:
-                parts = tuple(aliases[variable].split("."))
-            elif variable.startswith(PREFIX):
-                parts = tuple(variable[len(PREFIX) :].lower().split(NESTING))
-                if not resembles_field(self._model, parts[0]):
-                    continue
+                parts = aliases[variable].split(".")
             else:
-                continue
-            if not text:
-                continue
-            source = Source(f"environment {variable}", variable)
-            self._put_text(parts, text, source)
+                parts = variable.removeprefix(PREFIX).lower().split(NESTING)
+                if not variable.startswith(PREFIX) or not resembles_field(self._model, parts[0]):
+                    continue
+            if text:
+                self._put_text(parts, text, Source(f"environment {variable}", variable))
 
     def add_text(self, text: str) -> None:
         """Add one ``key=value`` override from the command line."""
@@ -72,9 +68,9 @@ class ConfigLayers:
             self.errors.append(f"--set {text}: write it as key=value, such as train.epochs=3")
             return
         key = key.strip()
-        self._put_text(tuple(key.split(".")), value.strip(), Source(COMMAND_LINE, f"--set {key}"))
+        self._put_text(key.split("."), value.strip(), Source(COMMAND_LINE, f"--set {key}"))
 
-    def _put_text(self, parts: tuple[str, ...], text: str, source: Source) -> None:
+    def _put_text(self, parts: list[str], text: str, source: Source) -> None:
         key: Key = tuple(int(part) if part.isdecimal() else part for part in parts)
         self.put(key, parse_text(text, annotation_at(self._model, key)), source)
 
@@ -131,11 +127,7 @@ class ConfigLayers:
                     source = below[-1]
                     break
         origin = source.origin if source is not None else name
-        if (
-            source is not None
-            and self._sources.get(key) is source
-            and source.error_prefix != origin
-        ):
+        if source is not None and key in self._sources and source.error_prefix != origin:
             return source.error_prefix
         return f"{origin}: {dotted(key)}" if key else origin
 
@@ -144,13 +136,7 @@ class ConfigLayers:
         origins = {dotted(key): source.origin for key, source in self._sources.items()}
         for key, _ in leaves(values):
             # A value derived by validation, as from an alias, inherits its parent key's source.
-            given = next(
-                (
-                    self._sources[key[:n]]
-                    for n in range(len(key), 0, -1)
-                    if key[:n] in self._sources
-                ),
-                None,
-            )
-            origins[dotted(key)] = given.origin if given is not None else DEFAULT
+            prefixes = (key[:length] for length in range(len(key), 0, -1))
+            given = (self._sources[prefix].origin for prefix in prefixes if prefix in self._sources)
+            origins[dotted(key)] = next(given, DEFAULT)
         return origins

@@ -18,7 +18,6 @@ from collections.abc import Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ValidationError
-from pydantic_core import ErrorDetails
 
 from paramserver.config.documents import dotted, leaves, split_key
 from paramserver.config.error_messages import error_key, format_error, relevant_errors
@@ -78,20 +77,16 @@ def load(
     try:
         config = model.model_validate(layers.merged)
     except ValidationError as error:
-        raise _config_error(
-            [_error_line(detail, layers, model, name) for detail in relevant_errors(error)]
-        ) from None
+        lines = [
+            f"{layers.locate(error_key(detail), name)}: {format_error(detail, model)}"
+            for detail in relevant_errors(error)
+        ]
+        raise _config_error(lines) from None
     return LoadedConfig(config, layers.provenance(config.model_dump(mode="json")))
 
 
 def _config_error(lines: Sequence[str]) -> ConfigurationError:
     return ConfigurationError("\n".join(lines), lines=list(lines))
-
-
-def _error_line(
-    detail: ErrorDetails, layers: ConfigLayers, model: type[BaseModel], name: str
-) -> str:
-    return f"{layers.locate(error_key(detail), name)}: {format_error(detail, model)}"
 
 
 def list_values(loaded: LoadedConfig[Model]) -> list[tuple[str, str, str]]:

@@ -81,9 +81,8 @@ def read_secret(config: PeerConfig, join: str | None) -> bytes:
         return read_secret_file(cluster.secret_file)
     addresses = [join] if join is not None else []
     if join is None and cluster.zookeeper.address is not None:
-        addresses = [
-            f"{host}:{port}" for host, port in parse_address(cluster.zookeeper.address).hosts
-        ]
+        ensemble = parse_address(cluster.zookeeper.address)
+        addresses = [f"{host}:{port}" for host, port in ensemble.hosts]
     if cluster.insecure or cluster.tls.enabled:
         return b""
     return read_default_secret(cluster.name, addresses)
@@ -98,11 +97,8 @@ def read_status_token(status: StatusConfig, secret: bytes) -> str | None:
         ConfigurationError: The file is missing, invalid, or accessible to other users.
     """
     if (path := status.token_file) is None:
-        return (
-            hmac.digest(secret, b"paramserver status token", "sha256").hex()[:32]
-            if secret
-            else None
-        )
+        derived = hmac.digest(secret, b"paramserver status token", "sha256").hex()[:32]
+        return derived if secret else None
     token = read_private_file(path, "status.token_file")
     if len(token) < MIN_SECRET_BYTES or not re.fullmatch(rb"[\w.~-]{,1024}", token):
         raise ConfigurationError(

@@ -27,13 +27,9 @@ def parse_strict(model: type[Model], document: object) -> Model:
     try:
         return model.model_validate(document)
     except ValidationError as error:
-        raise _unreadable(error, model) from None
-
-
-def _unreadable(error: ValidationError, model: type[BaseModel]) -> InvalidDocument:
-    words = format_first_error(error, model).removeprefix(": ").split()
-    line = " ".join(words).encode(errors="replace").decode()
-    if len(line) > MAX_ERROR_LENGTH:
-        line = f"{line[:MAX_ERROR_LENGTH]}..."
-    others = error.error_count() - 1
-    return InvalidDocument(f"{line} (and {others} more)" if others else line)
+        words = format_first_error(error, model).removeprefix(": ").split()
+        line = " ".join(words).encode(errors="replace").decode()
+        if len(line) > MAX_ERROR_LENGTH:
+            line = f"{line[:MAX_ERROR_LENGTH]}..."
+        others = error.error_count() - 1
+        raise InvalidDocument(f"{line} (and {others} more)" if others else line) from None

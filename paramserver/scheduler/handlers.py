@@ -20,6 +20,7 @@ from paramserver.scheduler.commands.events import (
     Tick,
 )
 from paramserver.scheduler.commands.instructions import (
+    Answer,
     Instruction,
     Reject,
     Respond,
@@ -42,13 +43,11 @@ from paramserver.scheduler.messages import (
     SetWorkerEnabled,
     SnapshotAt,
     SolverStepDone,
-    StepPlan,
     StepProgress,
     StopRun,
     SyncProgress,
     SyncState,
     TakeSnapshot,
-    TrainRange,
 )
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.state import MetricSums, Worker
@@ -88,9 +87,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
     return instructions
 
 
-def _dispatch(
-    run: Run, event: Event, now: float
-) -> Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt | None:
+def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
     """Call the handler of an event; return the reply, or None if there is no specific reply.
 
     Raises:
@@ -181,7 +178,7 @@ def _tick(run: Run, now: float) -> None:
 # Workers
 
 
-def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | SyncState | TrainRange | None:
+def _report(run: Run, report: Report, now: float) -> Answer | None:
     """Record a worker's report and queue its request for work. An unknown worker joins the run.
 
     Raises:

@@ -7,16 +7,15 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.cluster.chain import CatchUpStatus, Position
-from paramserver.cluster.map import ClusterMap, Member, RunEntry, removed_members
+from paramserver.cluster.map import ClusterMap, Member, RunEntry, position_in, removed_members
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.positions import position_in
 from paramserver.cluster.run_specs import read_spec
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.config.spec.run import RunSpec
@@ -56,6 +55,7 @@ class _HostedRun:
     removed: set[Member] = field(default_factory=set)
 
 
+@dataclass(eq=False, repr=False)
 class SchedulerHost:
     """Runs the scheduler of each active run, or a backup of it, as the cluster map dictates.
 
@@ -65,38 +65,29 @@ class SchedulerHost:
         view: The current cluster map.
         handlers: The peer's request handlers. A scheduler's message types are added while it runs
             here, and dispatched by their ``run`` field.
-        config: Fetches a run's configuration from the coordinator.
+        read_config: Fetches a run's configuration from the coordinator.
         link_monitor: Notified when the successor in a run's chain is unreachable.
         timeout: Seconds after which a wait rechecks its condition.
         clock: Returns monotonic seconds.
         address_of: Returns the address at which a worker can be probed, by name, or None.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        pool: ConnectionPool,
-        view: MapView,
-        handlers: dict[type, Handler],
-        config: ConfigReader,
-        link_monitor: LinkMonitor,
-        *,
-        timeout: float,
-        clock: Clock = time.monotonic,
-        address_of: Callable[[str], str | None] = lambda _: None,
-    ) -> None:
-        self._me = me
-        self._clock, self._address_of = clock, address_of
-        self._pool = pool
-        self._view = view
-        self._handlers = handlers
-        self._read_config = config
-        self._link_monitor = link_monitor
-        self._timeout = timeout
+    me: PeerId
+    pool: ConnectionPool
+    view: MapView
+    handlers: dict[type, Handler]
+    read_config: ConfigReader
+    link_monitor: LinkMonitor
+    _: KW_ONLY
+    timeout: float
+    clock: Clock = time.monotonic
+    address_of: Callable[[str], str | None] = lambda _: None
+
+    def __post_init__(self) -> None:
         self._hosted: dict[str, _HostedRun] = {}
         self._routes: dict[type, dict[str, Handler]] = {}  # by message type, then by run
         self._last: Mapping[str, object] | None = None
-        self._map = view.map
+        self._map = self.view.map
 
     @property
     def tasks(self) -> list[asyncio.Task[None]]:
@@ -121,7 +112,7 @@ class SchedulerHost:
                 if hosted.service is not None and ended:  # otherwise it continues on another peer
                     self._last = {**hosted.service.describe(), "ended": time.time()}
                 self._hosted.pop(name).task.cancel()
-                self._link_monitor.forget(ChainOwner("run", name))
+                self.link_monitor.forget(ChainOwner("run", name))
                 continue
             hosted.removed.update(removed)
             if replica is not None:
@@ -136,15 +127,15 @@ class SchedulerHost:
 
     def _position(self, run: str) -> Position | None:
         """Return this peer's position in a run's chain, or None if it is not in the chain."""
-        cluster_map = self._view.map
+        cluster_map = self.view.map
         if run not in cluster_map.runs:
             return None
-        return position_in(cluster_map.scheduler_chain(run), self._me)
+        return position_in(cluster_map.scheduler_chain(run), self.me)
 
     async def _run_replica(self, run: RunEntry, hosted: _HostedRun) -> None:
         """Replicate a run until cancelled, and serve it once this peer is the primary."""
         while (spec := await self.spec(run)) is None:
-            if not self._view.map.has_run(run.name, run.attempt):
+            if not self.view.map.has_run(run.name, run.attempt):
                 return
             # The coordinator has lost the run's configuration; the driver will publish it again.
             await asyncio.sleep(POLL_INTERVAL)
@@ -152,13 +143,13 @@ class SchedulerHost:
         if position is None:
             return
         hosted.replica = replica = RunReplica(
-            spec, position, self._pool, self._view, self._link_monitor, clock=self._clock
+            spec, position, self.pool, self.view, self.link_monitor, clock=self.clock
         )
         with self._routing(run.name, replica.handlers):
             async with asyncio.TaskGroup() as group:
                 group.create_task(replica.replicate())
                 failover = not replica.is_primary
-                while not await replica.changes.until(lambda: replica.is_primary, self._timeout):
+                while not await replica.changes.until(lambda: replica.is_primary, self.timeout):
                     pass
                 await self._serve(hosted, replica, failover=failover)
 
@@ -166,10 +157,10 @@ class SchedulerHost:
         """Serve a run as its scheduler until cancelled."""
         service = SchedulerService(
             replica.replicated,
-            self._pool,
-            self._view,
-            clock=self._clock,
-            address_of=self._address_of,
+            self.pool,
+            self.view,
+            clock=self.clock,
+            address_of=self.address_of,
         )
         hosted.service = service
         unsubscribe = replica.changes.subscribe(service.apply_committed)
@@ -187,7 +178,7 @@ class SchedulerHost:
         """Route the requests that name ``run`` to ``handlers`` while the context is open."""
         for kind, handler in handlers.items():
             self._routes.setdefault(kind, {})[run] = handler
-            self._handlers[kind] = self._dispatch
+            self.handlers[kind] = self._dispatch
         try:
             yield
         finally:
@@ -196,16 +187,16 @@ class SchedulerHost:
                 if routes.get(run) is handler:  # the next attempt may have taken the route
                     del routes[run]
                     if not routes:
-                        del self._routes[kind], self._handlers[kind]
+                        del self._routes[kind], self.handlers[kind]
 
     def _dispatch(self, request: Request[Any]) -> HandlerResult:
         """Pass a request to the scheduler or the replica of the run that it names."""
         run = request.message.run
         if (handler := self._routes[type(request.message)].get(run)) is not None:
             return handler(request)
-        if run in self._view.map.runs:
-            raise Unsupported(f"peer {self._me.name} does not serve run {run!r}")
-        raise UnknownTable(f"run {run!r:.100} not found on peer {self._me.name}")
+        if run in self.view.map.runs:
+            raise Unsupported(f"peer {self.me.name} does not serve run {run!r}")
+        raise UnknownTable(f"run {run!r:.100} not found on peer {self.me.name}")
 
     def served_documents(self) -> list[RunDocument]:
         """Return the status of each run whose scheduler this peer serves."""
@@ -231,8 +222,8 @@ class SchedulerHost:
 
     def is_primary(self, run: str) -> bool:
         """Return True if the cluster map makes this peer a run's scheduler."""
-        scheduler = self._view.map.scheduler(run)
-        return scheduler is not None and scheduler.id == self._me
+        scheduler = self.view.map.scheduler(run)
+        return scheduler is not None and scheduler.id == self.me
 
     async def spec(self, run: RunEntry) -> RunSpec | None:
         """Fetch the spec of a run in the cluster map, retrying until the coordinator responds.
@@ -242,9 +233,9 @@ class SchedulerHost:
             cluster map has switched to another run.
         """
         last_error = ""
-        while self._view.map.has_run(run.name, run.attempt):
+        while self.view.map.has_run(run.name, run.attempt):
             try:
-                config = await self._read_config(run.name)
+                config = await self.read_config(run.name)
                 spec = read_spec(run.name, config) if config is not None else None
             except StoreError as error:
                 if str(error) != last_error:
@@ -252,7 +243,7 @@ class SchedulerHost:
                     log.warning("cannot read the config of run %s, retrying: %s", run.name, error)
                 await asyncio.sleep(POLL_INTERVAL)
                 continue
-            if spec is not None and not self._view.map.has_tables_of(spec):
+            if spec is not None and not self.view.map.has_tables_of(spec):
                 await asyncio.sleep(POLL_INTERVAL)  # the leader is about to recreate the table
                 continue
             return spec if spec is not None and spec.attempt == run.attempt else None
@@ -264,7 +255,7 @@ class SchedulerHost:
         Raises:
             UnknownTable: The run is not in the cluster map.
         """
-        scheduler = self._view.map.scheduler(name)
+        scheduler = self.view.map.scheduler(name)
         if scheduler is None:
             raise UnknownTable(f"the cluster has no run {name!r} now")
         return scheduler.address
@@ -276,7 +267,7 @@ class SchedulerHost:
             ParamserverError: The scheduler did not reply in time, or does not serve the run.
         """
         request = WatchRun(run=run, after=-1)
-        reply = await self._pool.request(address, request, timeout=PROBE_TIMEOUT)
+        reply = await self.pool.request(address, request, timeout=PROBE_TIMEOUT)
         return bool(reply.state["phase"] == "finished")
 
     async def fetch_summary(self, run: str) -> dict[str, object] | None:
@@ -286,7 +277,7 @@ class SchedulerHost:
             The summary as a dict, or None if the run is not active or there is no valid reply.
         """
         try:
-            reply = await self._pool.request(
+            reply = await self.pool.request(
                 self.address(run), WatchRun(run=run, after=-1), timeout=PROBE_TIMEOUT
             )
             return parse_strict(RunSummary, reply.state).model_dump()
@@ -306,7 +297,7 @@ class SchedulerHost:
         for served, hosted in self._hosted.items():
             if hosted.service is not None and name in (None, served):
                 return hosted.service.describe()
-        cluster_map = self._view.map
+        cluster_map = self.view.map
         run = cluster_map.default_run if name is None else cluster_map.runs.get(name)
         return _remote_status(cluster_map, run) if run is not None else None
 

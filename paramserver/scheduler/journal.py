@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Annotated, TypeVar
 
 from pydantic import AfterValidator
@@ -125,10 +126,6 @@ class Journal:
 
     def dump(self) -> list[JournalEvent]:
         """Return the retained events, ordered by sequence number."""
-        events: list[JournalEvent] = [
-            *self.epochs,
-            *self.validations,
-            *self.checkpoints,
-            *self.notices,
-        ]
+        events: Iterable[JournalEvent]
+        events = chain(self.epochs, self.validations, self.checkpoints, self.notices)
         return sorted(events, key=lambda event: event["seq"])

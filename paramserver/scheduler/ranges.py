@@ -135,16 +135,7 @@ class RangeAssigner:
                 return None
             assignment = worker.assignment = self.grant(*work)
             self._enter(worker)
-        stop = assignment.span.stop
-        return TrainRange(
-            assignment.number,
-            assignment.epoch,
-            assignment.position,
-            stop,
-            stride,
-            worker.step,
-            statistics.fixed_rate,
-        )
+        return _train_range(assignment, stride, worker.step, statistics)
 
     def _enter(self, worker: Worker) -> None:
         """Start a worker no earlier than the slowest other one, so that lag does not accumulate."""
@@ -174,16 +165,7 @@ class RangeAssigner:
             if (work := self._next_range(worker, stride, workers, statistics)) is None:
                 return None
             worker.reserved.append(self.grant(*work))
-        reserved, span = worker.reserved[0], worker.reserved[0].span
-        return TrainRange(
-            reserved.number,
-            reserved.epoch,
-            span.start,
-            span.stop,
-            stride,
-            step,
-            statistics.fixed_rate,
-        )
+        return _train_range(worker.reserved[0], stride, step, statistics)
 
     def extend(
         self,
@@ -237,10 +219,8 @@ class RangeAssigner:
             return None
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
-        start, pushes = (
-            epoch.assigned,
-            pushes or max(min(by_share, by_time, MAX_ASSIGNMENT_PUSHES), 1),
-        )
+        pushes = pushes or max(min(by_share, by_time, MAX_ASSIGNMENT_PUSHES), 1)
+        start = epoch.assigned
         epoch.assigned = min(start + pushes * stride, limit)
         if epoch.assigned == examples:
             queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
@@ -332,3 +312,9 @@ class RangeAssigner:
         ranges = [(x.epoch, x.remaining) for x in held if not x.evaluate and x.remaining]
         ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))
         return replace(self.queue, requeued=deque(ranges))
+
+
+def _train_range(work: Assignment, stride: int, step: int, statistics: Statistics) -> TrainRange:
+    """Return the task that trains on the unreported part of an assignment, starting at `step`."""
+    start, stop = work.position, work.span.stop
+    return TrainRange(work.number, work.epoch, start, stop, stride, step, statistics.fixed_rate)

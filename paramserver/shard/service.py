@@ -14,8 +14,7 @@ from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, report_interval
 from paramserver.base.waiting import precise_clock
 from paramserver.cluster.leader.admission import table_bytes
-from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.positions import positions_of
+from paramserver.cluster.map import ClusterMap, positions_of
 from paramserver.config.spec.rows import Rows, read_blocks
 from paramserver.config.spec.table import shadow_bytes
 from paramserver.errors import (

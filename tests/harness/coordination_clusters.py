@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from paramserver.base.clock import Clock
 from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.coordination.store.embedded import TreeHost
 from paramserver.cluster.coordination.store.ensemble import EnsembleDialer, parse_address
 from paramserver.cluster.coordination.store.interface import Delete, Dial, StoreLink
@@ -85,7 +86,7 @@ class FaultyLink:
             raise ConnectionLost("the test has cut the link")
         answer = work.result()
         for part in self._faults.loses if isinstance(message, Transact) else ():
-            if any(part in path for _, path, *_ in message.ops):
+            if any(part in op.path for op in message.ops):
                 self._faults.loses.remove(part)
                 self._faults.cut(refuse=self._faults.refuses)
                 raise ConnectionLost(f"the test dropped the reply to a write under {part}")
@@ -134,7 +135,7 @@ class EmbeddedBackend:
         self._tree.end(session)
 
     def delete(self, path: str) -> None:
-        self._tree.multi(self._tree.sessions()[0], [Delete(path, -1)])
+        self._tree.multi(next(iter(self._tree.sessions)), [Delete(path, -1)])
 
 
 class ZooKeeperBackend:
@@ -354,3 +355,8 @@ def run_zookeeper(scenario: Scenario, servers: str, *, proxied: bool = False) ->
 
 RUNNERS = {"embedded": run_embedded, "remote": run_remote}
 """Runners for the backends that are started fresh for each scenario."""
+
+
+async def put_config(records: Records, run: str, config: dict[str, object]) -> int:
+    """Store a run's configuration without a driver, replacing any other; return its version."""
+    return await records.documents.put(records.layout.config(run), config)

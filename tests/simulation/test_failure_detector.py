@@ -271,6 +271,6 @@ async def test_cost_of_an_idle_cluster_is_linear_in_its_peers(
     cluster.fabric.traffic.clear()
     await asyncio.sleep(seconds)
     assert cluster.fabric.traffic["Probe"].frames > 0
-    assert cluster.leader.me not in {call.args[0]._me for call in scans.call_args_list}
+    assert cluster.leader.me not in {call.args[0].me for call in scans.call_args_list}
     lists = cluster.fabric.traffic["ListChildren"].frames / 2
     assert 0 < lists < peers * seconds / STORE_POLL_INTERVAL, "a poll reads three lists"

@@ -23,6 +23,7 @@ from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.ownership import discard, read_submitted
 from paramserver.training.driver.plan import Plan
 from tests.harness.cluster import until
+from tests.harness.coordination_clusters import put_config
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import SimulatedLoop
@@ -282,7 +283,7 @@ def test_configuration_from_a_backup_does_not_replace_the_current_one(
         with pytest.MonkeyPatch.context() as patch:  # the driver is busy
             patch.setattr(Driver, "_resubmit_if_wiped", lambda _: asyncio.sleep(0))
             with slow_leader():
-                await records.put_config("run", {**config, **older, "driver": ["gone", 1]})
+                await put_config(records, "run", {**config, **older, "driver": ["gone", 1]})
                 await rollback.damage("old map")
             await until(lambda: view.map.runs["run"].config_lost)
             await until(lambda: not rollback.peers["host"].view.lost)

@@ -8,10 +8,11 @@ the write was not applied, and anything else means that another writer got there
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from paramserver.base.timing import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
 from paramserver.cluster.coordination.layout import ParentNodes
@@ -44,6 +45,8 @@ from paramserver.errors import (
     Unavailable,
 )
 
+T = TypeVar("T")
+
 ABSENT = -1
 """The version of a document that does not exist."""
 
@@ -72,6 +75,13 @@ class Document:
     def written(self) -> tuple[int, str]:
         """Unique ID of the write that produced this value, even across a rebuilt store."""
         return self.mzxid, self.request
+
+    def parse(self, read: Callable[[Any], T]) -> T | InvalidDocument:
+        """Return what ``read`` makes of the value, or the error that says why the value is invalid."""
+        try:
+            return self.value if isinstance(self.value, InvalidDocument) else read(self.value)
+        except InvalidDocument as error:
+            return InvalidDocument(str(error))  # a copy has no traceback, so it can be cached
 
 
 class Documents:
@@ -165,14 +175,8 @@ class Documents:
             Fenced: This peer is not the leader.
         """
         write = commit if commit is not None else self._store.multi
-
-        async def attempt() -> None:
-            await write([Delete(path, version)])
-
-        try:
-            await with_retries(self._store.session, path, attempt)
-        except NoNode:
-            return
+        with contextlib.suppress(NoNode):
+            await with_retries(self._store.session, path, lambda: write([Delete(path, version)]))
 
     def watch(self, path: str) -> DocumentWatcher:
         """Iterate over a document's current value (None if absent) and later changes.

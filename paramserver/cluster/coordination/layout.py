@@ -25,7 +25,6 @@ class Layout:
         self.election = f"{self.base}/election"
         self.configs = f"{self.base}/config"
         self.outcomes = f"{self.base}/outcomes"
-        self.checkpoints = f"{self.base}/checkpoints"
         self.map = f"{self.base}/map"
         self.health = f"{self.base}/health"
 
@@ -62,29 +61,18 @@ class ParentNodes:
             Unavailable, SessionExpired: The connection to the store was lost.
         """
         async with self._lock:
-            await self._create_missing()
-
-    async def _create_missing(self) -> None:
-        session = self._store.session.id
-        if self._session == session:
-            return
-        layout = self._layout
-        for path in (
-            f"/{layout.cluster}",
-            layout.base,
-            layout.members,
-            layout.election,
-            layout.configs,
-            layout.outcomes,
-            layout.checkpoints,
-        ):
-            try:
-                await self._store.create(path, b"")
-            except NodeExists:
-                continue
-            except OutcomeUnknown as lost:
-                raise Unavailable(f"{path} may not exist yet: {lost}") from lost
-        self._session = session
+            session, layout = self._store.session.id, self._layout
+            if self._session == session:
+                return
+            folders = layout.members, layout.election, layout.configs, layout.outcomes
+            for path in (f"/{layout.cluster}", layout.base, *folders):
+                try:
+                    await self._store.create(path, b"")
+                except NodeExists:
+                    continue
+                except OutcomeUnknown as lost:
+                    raise Unavailable(f"{path} may not exist yet: {lost}") from lost
+            self._session = session
 
 
 def is_name(name: str) -> bool:

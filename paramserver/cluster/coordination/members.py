@@ -131,6 +131,7 @@ class Members:
 
     Attributes:
         current: The latest view, by peer name.
+        own_info: What this peer has registered, or None before `register`.
         changes: Notified when the view changes and when this peer registers.
     """
 
@@ -144,7 +145,7 @@ class Members:
         self._parents = parents
         self._reader = reader
         self._watches = WatchSet(store)
-        self._own_info: MemberInfo | None = None
+        self.own_info: MemberInfo | None = None
         self._nodes: dict[str, _Node] = {}
         self._dirty: set[str] = set()
         self._registered_session = 0
@@ -152,11 +153,6 @@ class Members:
 
     def __repr__(self) -> str:
         return f"<Members {sorted(self.current)}>"
-
-    @property
-    def own_info(self) -> MemberInfo | None:
-        """The info that this peer registered, or None before `register`."""
-        return self._own_info
 
     async def register(self, info: MemberInfo) -> None:
         """Register this peer or update its info. `run` re-registers it in each new session.
@@ -168,10 +164,10 @@ class Members:
             Unavailable: The store was unreachable for two session timeouts.
             Forbidden: The store denied permission to register.
         """
-        if self._own_info is not None:
-            self._own_info = info  # or a concurrent refresh would revert the update
+        if self.own_info is not None:
+            self.own_info = info  # or a concurrent refresh would revert the update
         await self._create_znode(info)
-        self._own_info = self._own_info or info  # a later update may have begun meanwhile
+        self.own_info = self.own_info or info  # a later update may have begun meanwhile
         self._watches.invalidate()
         self.changes.notify()
 
@@ -225,7 +221,7 @@ class Members:
 
     async def _refresh(self) -> None:
         await self._parents.ensure()
-        own_info, watches = self._own_info, self._watches
+        own_info, watches = self.own_info, self._watches
         if own_info is not None and not self._view_matches(own_info):  # view may be stale
             self._nodes[own_info.name] = await self._read(own_info.name) or _Node(0, None)
         watches.arm(self._layout.members, "children")
@@ -329,7 +325,7 @@ class Members:
         """Try once to create this peer's znode; return (success, current owner of the name)."""
         store, path = self._store, self._layout.member(info.name)
         session = store.session.id
-        data = _encode(info)
+        data = encode({**info.dump(), "request": uuid.uuid4().hex})
         # Set the watch first, so that a deletion during the attempt is not missed.
         changed = store.watch(path, "data")
         try:
@@ -362,7 +358,3 @@ class Members:
             return False, None
         finally:
             changed.cancel()
-
-
-def _encode(info: MemberInfo) -> bytes:
-    return encode({**info.dump(), "request": uuid.uuid4().hex})

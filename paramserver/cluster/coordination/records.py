@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
 
 from paramserver.cluster.coordination.documents import ABSENT, Document, Documents
 from paramserver.cluster.coordination.election import Election
@@ -11,6 +12,7 @@ from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.errors import InvalidDocument
 
 
+@dataclass(eq=False, repr=False)
 class Records:
     """Typed access to a cluster's documents. Leader writes are fenced by ``election``.
 
@@ -18,17 +20,14 @@ class Records:
     All requests raise `Unavailable` if the store is unreachable for two session timeouts.
     """
 
-    def __init__(
-        self, documents: Documents, layout: Layout, election: Election, reader: NodeReader
-    ) -> None:
-        self._documents = documents
-        self._layout = layout
-        self._election = election
-        self._reader = reader
+    documents: Documents
+    layout: Layout
+    election: Election
+    reader: NodeReader
 
     async def exist(self) -> bool:
         """Return True if any peer has created this cluster's znodes."""
-        return bool(await self._documents.names(self._layout.base))
+        return bool(await self.documents.names(self.layout.base))
 
     def report(self, source: str, faults: Mapping[str, str]) -> None:
         """Replace the document errors reported by ``source``, for the log and the status page.
@@ -37,23 +36,15 @@ class Records:
             source: Identifies the reporter.
             faults: Error messages by path relative to the cluster's root, such as "config/run".
         """
-        self._reader.report(
-            source, {f"{self._layout.base}/{path}": text for path, text in faults.items()}
+        self.reader.report(
+            source, {f"{self.layout.base}/{path}": text for path, text in faults.items()}
         )
 
     # Run configurations
 
-    async def put_config(self, run: str, config: dict[str, object]) -> int:
-        """Submit a run or replace its configuration; return the new version.
-
-        Raises:
-            StoreError: See `Documents.put`.
-        """
-        return await self._documents.put(self._layout.config(run), config)
-
     async def config_document(self, run: str) -> Document | None:
         """Return a run's configuration with its version, or None if there is none."""
-        return await self._documents.get(self._layout.config(run))
+        return await self.documents.get(self.layout.config(run))
 
     async def replace_config(
         self, run: str, config: dict[str, object] | None, previous: Document | None
@@ -64,13 +55,13 @@ class Records:
             BadVersion: It has changed.
             StoreError: See `Documents.compare_and_set`.
         """
-        path, version = self._layout.config(run), previous.version if previous else ABSENT
+        path, version = self.layout.config(run), previous.version if previous else ABSENT
         if previous is not None and version == ABSENT:  # unreadable, but may be deletable
-            await self._documents.delete(path)
+            await self.documents.delete(path)
         if config is not None:
-            await self._documents.compare_and_set(path, config, version)
+            await self.documents.compare_and_set(path, config, version)
         elif version != ABSENT:
-            await self._documents.delete(path, version=version)
+            await self.documents.delete(path, version=version)
 
     async def get_config(self, run: str) -> dict[str, object] | None:
         """Return a run's configuration, or None if there is none.
@@ -78,19 +69,19 @@ class Records:
         Raises:
             InvalidDocument: The stored configuration is invalid.
         """
-        path = self._layout.config(run)
-        document = await self._documents.get(path)
+        path = self.layout.config(run)
+        document = await self.documents.get(path)
         if document is not None and isinstance(document.value, InvalidDocument):
             raise InvalidDocument(f"{path} cannot be read: {document.value}")
         return document.value if document is not None else None
 
     async def configs(self) -> dict[str, object]:
         """Return the configurations of all submitted runs, by run name."""
-        return _values(await self.config_documents())
+        return {name: stored.value for name, stored in (await self.config_documents()).items()}
 
     async def config_documents(self) -> dict[str, Document]:
         """Return the configurations of all submitted runs with their versions, by run name."""
-        return await self._documents_in(self._layout.configs)
+        return await self._documents_in(self.layout.configs)
 
     async def delete_config(self, run: str, *, as_leader: bool = False) -> None:
         """Delete a run's configuration, which withdraws the run.
@@ -98,7 +89,7 @@ class Records:
         Raises:
             Fenced: ``as_leader`` is set and this peer is not the leader.
         """
-        await self._delete(self._layout.config(run), as_leader)
+        await self._delete(self.layout.config(run), as_leader)
 
     # Run outcomes
 
@@ -109,8 +100,8 @@ class Records:
             Fenced: This peer is not the leader.
             StoreError: See `Documents.put`.
         """
-        path = self._layout.outcome(run)
-        return await self._documents.put(path, outcome, commit=self._election.fenced)
+        path = self.layout.outcome(run)
+        return await self.documents.put(path, outcome, commit=self.election.fenced)
 
     async def put_withdrawal(self, run: str, attempt: int, reason: str | None = None) -> None:
         """Write the outcome of a withdrawn run; ``reason`` is for its driver, if that did not do it.
@@ -120,21 +111,20 @@ class Records:
         """
         outcome = {"status": "withdrawn", "attempt": attempt}
         outcome |= {"error": reason} if reason is not None else {}
-        await self._documents.put(self._layout.outcome(run), outcome)
+        await self.documents.put(self.layout.outcome(run), outcome)
 
     async def get_outcome(self, run: str) -> dict[str, object] | None:
         """Return a run's outcome, or None if it is missing or invalid."""
-        result = await self._documents.get(self._layout.outcome(run))
+        result = await self.documents.get(self.layout.outcome(run))
         return result.value if result is not None and isinstance(result.value, dict) else None
 
     async def outcomes(self) -> dict[str, dict[str, object] | InvalidDocument]:
         """Return the outcomes of all finished runs, by run name."""
-        result = _values(await self._documents_in(self._layout.outcomes))
+        documents = await self._documents_in(self.layout.outcomes)
+        invalid = InvalidDocument("outcome is not a JSON object")
         return {
-            name: value
-            if isinstance(value, dict | InvalidDocument)
-            else InvalidDocument("outcome is not a JSON object")
-            for name, value in result.items()
+            name: stored.value if isinstance(stored.value, dict | InvalidDocument) else invalid
+            for name, stored in documents.items()
         }
 
     async def delete_outcome(self, run: str, *, as_leader: bool = False) -> None:
@@ -143,13 +133,13 @@ class Records:
         Raises:
             Fenced: ``as_leader`` is set and this peer is not the leader.
         """
-        await self._delete(self._layout.outcome(run), as_leader)
+        await self._delete(self.layout.outcome(run), as_leader)
 
     # The cluster map
 
     async def map_document(self) -> Document | None:
         """Return the cluster map's document, or None if there is none."""
-        return await self._documents.get(self._layout.map)
+        return await self.documents.get(self.layout.map)
 
     async def create_map(self, document: dict[str, object]) -> None:
         """Write the initial cluster map, unfenced, before other peers can join.
@@ -157,7 +147,7 @@ class Records:
         Raises:
             StoreError: See `Documents.compare_and_set`.
         """
-        await self._documents.compare_and_set(self._layout.map, document, ABSENT)
+        await self.documents.compare_and_set(self.layout.map, document, ABSENT)
 
     async def put_map(self, document: dict[str, object], version: int) -> int:
         """Compare-and-set the cluster map as the leader; return its new version.
@@ -167,13 +157,13 @@ class Records:
             BadVersion: The stored map is no longer at ``version``.
             StoreError: See `Documents.compare_and_set`.
         """
-        return await self._documents.compare_and_set(
-            self._layout.map, document, version, commit=self._election.fenced
+        return await self.documents.compare_and_set(
+            self.layout.map, document, version, commit=self.election.fenced
         )
 
     def watch_map(self) -> AsyncIterator[Document | None]:
         """Iterate over the current cluster map (None if absent) and its later changes."""
-        return self._documents.watch(self._layout.map)
+        return self.documents.watch(self.layout.map)
 
     # The health report
 
@@ -184,24 +174,20 @@ class Records:
             Fenced: This peer is not the leader.
             StoreError: See `Documents.put`.
         """
-        await self._documents.put(self._layout.health, report, commit=self._election.fenced)
+        await self.documents.put(self.layout.health, report, commit=self.election.fenced)
 
     def watch_health(self) -> AsyncIterator[Document | None]:
         """Iterate over the current health report (None if absent) and its later changes."""
-        return self._documents.watch(self._layout.health)
+        return self.documents.watch(self.layout.health)
 
     async def _delete(self, path: str, as_leader: bool) -> None:
-        await self._documents.delete(path, commit=self._election.fenced if as_leader else None)
+        await self.documents.delete(path, commit=self.election.fenced if as_leader else None)
 
     async def _documents_in(self, folder: str) -> dict[str, Document]:
         result: dict[str, Document] = {}
-        for name in await self._documents.names(folder):
+        for name in await self.documents.names(folder):
             if not is_name(name):
                 result[name] = Document(InvalidDocument("invalid run name"), ABSENT, "", 0)
-            elif (document := await self._documents.get(f"{folder}/{name}")) is not None:
+            elif (document := await self.documents.get(f"{folder}/{name}")) is not None:
                 result[name] = document
         return result
-
-
-def _values(documents: Mapping[str, Document]) -> dict[str, object]:
-    return {name: document.value for name, document in documents.items()}

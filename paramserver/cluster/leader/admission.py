@@ -71,7 +71,7 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
     updated = _with_shares(view, view.map, demands, shares)
     if updated.runs == view.map.runs and tuple(queue) == view.map.queue:
         return view.map
-    return updated.model_copy(update={"revision": view.map.revision + 1, "queue": tuple(queue)})
+    return updated.revised(queue=tuple(queue))
 
 
 def table_bytes(spec: TableSpec, replicas: int) -> int:
@@ -282,12 +282,7 @@ def _with_shares(
         takes_all = tasks[run.task] == 1 and demands[name].maximum is None and not paused
         starved = not shares[name] and bool(demands[name].candidates)
         workers = None if takes_all else shares[name]
-        runs[name] = run.model_copy(
-            update={
-                "workers": workers,
-                "starved": starved,
-                "paused": paused,
-                "tenure": (spec or run).tenure,
-            }
-        )
+        tenure = (spec or run).tenure
+        update = {"workers": workers, "starved": starved, "paused": paused, "tenure": tenure}
+        runs[name] = run.model_copy(update=update)
     return cluster_map.model_copy(update={"runs": runs})

@@ -46,7 +46,7 @@ def decide(view: LeaderView) -> Decision:
             if decision.map is None and (changed := step(view)) is not view.map:
                 decision.map = changed
         if decision.map is None and view.map_conflict:  # peers only accept a higher revision
-            decision.map = view.map.model_copy(update={"revision": view.map.revision + 1})
+            decision.map = view.map.revised()
     needed = {*view.runs, *view.invalid_runs, *view.runs_in_doubt}
     decision.expired_outcomes = sorted(view.outcomes - needed | view.stale_outcomes)
     for name, reason in view.invalid_runs.items():
@@ -76,10 +76,7 @@ def _flag_lost_runs(view: LeaderView) -> ClusterMap:
         for name, run in view.map.runs.items()
         if run.config_lost != (name in lost)
     }
-    if not changed:
-        return view.map
-    update = {"revision": view.map.revision + 1, "runs": view.map.runs | changed}
-    return view.map.model_copy(update=update)
+    return view.map.revised(runs=view.map.runs | changed) if changed else view.map
 
 
 def add_table(

@@ -49,11 +49,7 @@ def with_checkpoints(
         for name, attempt, time in times
         if (entry := cluster_map.tables.get(name)) and entry.storage and entry.attempt == attempt
     }
-    if not changed:
-        return cluster_map
-    return _with_storage(cluster_map, changed).model_copy(
-        update={"revision": cluster_map.revision + 1}
-    )
+    return _with_storage(cluster_map, changed).revised() if changed else cluster_map
 
 
 def absent_chains(
@@ -118,8 +114,7 @@ def restore_tables(
         )
         cluster_map = _with_storage(cluster_map, {name: storage})
     if complete and not cluster_map.restored:
-        update = {"restored": True, "revision": cluster_map.revision + 1}
-        return cluster_map.model_copy(update=update)
+        return cluster_map.revised(restored=True)
     return cluster_map
 
 

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import ChainOwner, PeerId
@@ -63,6 +63,7 @@ MAX_TABLES_BYTES = MAX_ZNODE_BYTES - 64 * 1024
 """Maximum map size in bytes after adding a client table; the rest is reserved for a run's table."""
 
 
+@dataclass(eq=False, repr=False)
 class Leader:
     """Maintains the cluster map while this peer is the elected leader, and idles otherwise.
 
@@ -84,53 +85,42 @@ class Leader:
         snapshot_rejects: The (peer, owner) pairs to which a snapshot could not be sent.
     """
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        pool: ConnectionPool,
-        view: MapView,
-        stored: StoredMap,
-        detector: FailureDetector,
-        adopt: Callable[[ClusterMap], None],
-        *,
-        is_finished: Callable[[str, str], Awaitable[bool]],
-        replicas: int,
-        recovery_timeout: float,
-        rejoin_grace: float = 0.0,
-        clock: Clock = time.monotonic,
-    ) -> None:
+    coordinator: Coordinator
+    pool: ConnectionPool
+    view: MapView
+    stored: StoredMap
+    detector: FailureDetector
+    adopt: Callable[[ClusterMap], None]
+    _: KW_ONLY
+    is_finished: Callable[[str, str], Awaitable[bool]]
+    replicas: int
+    recovery_timeout: float
+    rejoin_grace: float = 0.0
+    clock: Clock = time.monotonic
+
+    def __post_init__(self) -> None:
         self.last_view: LeaderView | None = None
-        self._queried: set[PeerId] = set()
         self.snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
         self._broken_links = BrokenLinks()
-        self._view = view
-        self._adopt = adopt
-        self._is_finished = is_finished
         self._last_stored = ClusterMap()  # the newest map read from or written to the coordinator
         self._probed_term: Term | None = None
-        self._replicas = replicas
-        self._clock = clock
-        self._rejoin_deadline = clock() + rejoin_grace
-        self._stored = stored
-        self._detector = detector
-        self._coordinator = coordinator
-        self._pool = pool
+        self._rejoin_deadline = self.clock() + self.rejoin_grace
         self._changes = Notifier()
         self._specs = RunSpecs()
         self._dirty = True
         self._last_error = ""
-        self._timer = RecoveryTimer(clock(), recovery_timeout)
+        self._timer = RecoveryTimer(self.clock(), self.recovery_timeout)
         self._awaited: frozenset[tuple[str, int]] = frozenset()
         self._stepped_down_for: set[PeerId] = set()
         self._lock = asyncio.Lock()
 
     def __repr__(self) -> str:
-        return f"<Leader, term {self._coordinator.election.term}>"
+        return f"<Leader, term {self.coordinator.election.term}>"
 
     @property
     def leads(self) -> bool:
         """True if this peer is currently the leader."""
-        return self._coordinator.election.leads
+        return self.coordinator.election.leads
 
     def wake(self) -> None:
         """Schedule a reconciliation because the members, runs or map may have changed."""
@@ -144,7 +134,7 @@ class Leader:
             self._dirty = False
             if not self.leads:
                 self.last_view = None
-                self._coordinator.records.report("the leader", {})
+                self.coordinator.records.report("the leader", {})
                 continue
             try:
                 await self._reconcile()
@@ -160,7 +150,7 @@ class Leader:
 
     async def _reconcile(self) -> None:
         async with self._lock:
-            members = self._coordinator.members
+            members = self.coordinator.members
             if members.own_info is None or members.own_info.name not in members.current:
                 return  # the member list is not loaded yet
             view, version = await self._read_view()
@@ -171,21 +161,21 @@ class Leader:
             decision = decide(view)
             for run, outcome in decision.outcomes.items():
                 log.warning("run %s ended: %s", run, outcome.get("error", outcome["status"]))
-                await self._coordinator.records.put_outcome(run, outcome)
+                await self.coordinator.records.put_outcome(run, outcome)
             if decision.map is not None:
                 if view.map_lost:
                     log.warning("the coordinator lost the cluster map: restoring it from this peer")
                 await self._write_decision(view, decision.map, version)
             for run in decision.expired_outcomes:  # last, so that a failure blocks nothing
-                await self._coordinator.records.delete_outcome(run, as_leader=True)
+                await self.coordinator.records.delete_outcome(run, as_leader=True)
 
     async def _step_down_if_partitioned(self, view: LeaderView) -> bool:
         """Step down, once per peer, if this leader cannot reach the last replica of a chain.
 
         The workers and the next leader may be able to reach it, in which case the run is healthy.
         """
-        lost = (unreachable_replicas(view) & self._detector.silent) - self._stepped_down_for
-        if not lost or not await self._coordinator.election.step_down():
+        lost = (unreachable_replicas(view) & self.detector.silent) - self._stepped_down_for
+        if not lost or not await self.coordinator.election.step_down():
             return False
         self._stepped_down_for |= lost
         names = ", ".join(sorted(peer.name for peer in lost))
@@ -194,15 +184,15 @@ class Leader:
 
     async def _yield_to_shards(self, view: LeaderView) -> bool:
         """Step down if this peer has no shard role and a shard cannot connect to it, as behind NAT."""
-        own = self._coordinator.members.own_info
+        own = self.coordinator.members.own_info
         if own is None or "shard" in own.roles:
             return False
         shards = {one.member.id for one in view.present.values() if "shard" in one.roles}
-        replies = self._detector.replies.items()
+        replies = self.detector.replies.items()
         names = sorted(
             p.name for p, r in replies if p in shards and own.address in r.health.unreachable
         )
-        if not names or not await self._coordinator.election.step_down():
+        if not names or not await self.coordinator.election.step_down():
             return False
         log.info("stepping down as leader: %s cannot reach this peer", ", ".join(names))
         return True
@@ -224,7 +214,7 @@ class Leader:
             for run in started or cluster_map.runs.values():
                 log.warning("run %s cannot start: %s", run.name, text)
                 outcome = {"status": "failed", "error": text, "attempt": run.attempt}
-                await self._coordinator.records.put_outcome(run.name, outcome)
+                await self.coordinator.records.put_outcome(run.name, outcome)
 
     async def _withdraw_orphaned_runs(self, view: LeaderView) -> None:
         """Withdraw each run whose driver has been gone for too long; see `RecoveryTimer`."""
@@ -233,7 +223,7 @@ class Leader:
                 continue
             if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
                 log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
-                await self._coordinator.records.delete_config(spec.name, as_leader=True)
+                await self.coordinator.records.delete_config(spec.name, as_leader=True)
 
     async def create_table(
         self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool
@@ -303,17 +293,13 @@ class Leader:
             self.snapshot_rejects = {e for e in self.snapshot_rejects if e[0] in current}
             self.snapshot_rejects |= {(successor, owner) for owner in owners}
         else:
-            self._broken_links.record(sender, successor, self._clock())
-        await self.update_map(
-            lambda view: remove_unreachable(
-                view,
-                sender,
-                successor,
-                revision,
-                owners,
-                rejected=self.snapshot_rejects if snapshots else None,
-            )
-        )
+            self._broken_links.record(sender, successor, self.clock())
+
+        def remove(view: LeaderView) -> ClusterMap:
+            rejected = self.snapshot_rejects if snapshots else None
+            return remove_unreachable(view, sender, successor, revision, owners, rejected=rejected)
+
+        await self.update_map(remove)
 
     async def read_view(self) -> LeaderView:
         """Return the state of the cluster as the coordinator has it now.
@@ -353,18 +339,18 @@ class Leader:
             InvalidDocument: The stored map is invalid.
         """
         await self._fetch_newer_maps()
-        document = await self._coordinator.records.map_document()
-        cluster_map = self._stored.read(document)
+        document = await self.coordinator.records.map_document()
+        cluster_map = self.stored.read(document)
         if cluster_map.revision < self._last_stored.revision:
-            self._adopt(self._last_stored)
+            self.adopt(self._last_stored)
         else:
             self._last_stored = cluster_map
-        known = self._view.map
+        known = self.view.map
         if document is None and not known.revision:
             cluster_map = initial_map(time.time())
         map_lost = cluster_map.revision < known.revision
         current = known if map_lost else cluster_map
-        runs = self._specs.parse(await self._coordinator.records.config_documents())
+        runs = self._specs.parse(await self.coordinator.records.config_documents())
         for name, run in current.runs.items():
             if (map_lost or run.config_lost) and name in runs and run.supersedes(runs[name]):
                 del runs[name]  # from a backup: the current configuration is lost
@@ -380,29 +366,29 @@ class Leader:
                 storage=info.storage,
                 placement_group=info.placement_group,
             )
-            for info in self._coordinator.members.current.values()
+            for info in self.coordinator.members.current.values()
         }
         view = LeaderView(
             present,
             current,
             runs,
             ended,
-            replicas=self._replicas,
+            replicas=self.replicas,
             stale_outcomes=stale_outcomes,
             invalid_runs={
                 name: reason for name, reason in self._specs.invalid_runs.items() if is_name(name)
             },
             map_lost=map_lost,
             map_conflict=self._has_conflict(cluster_map.revision),
-            quiesced=self._coordinator.quiesced,
-            removed=self._coordinator.removals.removed,
-            suspects=self._coordinator.removals.suspects,
-            unreachable=self._detector.unreachable,
-            unconfirmed=self._detector.unconfirmed,
+            quiesced=self.coordinator.quiesced,
+            removed=self.coordinator.removals.removed,
+            suspects=self.coordinator.removals.suspects,
+            unreachable=self.detector.unreachable,
+            unconfirmed=self.detector.unconfirmed,
             max_map_bytes=MAX_TABLES_BYTES,
-            broken_links=self._broken_links.current(self._members_by_id(), self._clock()),
+            broken_links=self._broken_links.current(self._members_by_id(), self.clock()),
         )
-        now = self._clock()
+        now = self.clock()
         awaited = self._timer.awaited_peers(view, now)
         pausing = {spec.driver: spec for spec in runs.values() if spec.pause_timeout is not None}
         for peer in sorted(awaited - self._awaited):
@@ -426,22 +412,22 @@ class Leader:
         A new leader first waits for one round of probes. Otherwise it could write a different map
         under a revision that some members already follow.
         """
-        detector, term = self._detector, self._coordinator.election.term
+        detector, term = self.detector, self.coordinator.election.term
         if term != self._probed_term:
             await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
             self._probed_term = term
         reported = {peer: reply.map_revision for peer, reply in detector.replies.items()}
-        known = max(self._view.map.revision, self._last_stored.revision)
+        known = max(self.view.map.revision, self._last_stored.revision)
         if (newest := max(reported.values(), default=0)) <= known:
             return
-        if self._stored.read(await self._coordinator.records.map_document()).revision < newest:
+        if self.stored.read(await self.coordinator.records.map_document()).revision < newest:
             members = self._members_by_id().items()
             await self._fetch_maps(m for peer, m in members if reported.get(peer) == newest)
 
     def _has_conflict(self, revision: int) -> bool:
         """Return True if some peer follows a map with this revision that is not the stored one."""
-        maps = [(r.map_revision, r.map_conflict) for r in self._detector.replies.values()]
-        return (revision, True) in (*maps, (self._view.map.revision, self._view.conflict))
+        maps = [(r.map_revision, r.map_conflict) for r in self.detector.replies.values()]
+        return (revision, True) in (*maps, (self.view.map.revision, self.view.conflict))
 
     async def _outcomes(
         self, runs: Mapping[str, RunSpec | RunEntry]
@@ -450,7 +436,7 @@ class Leader:
 
         Also reports invalid outcome and configuration documents.
         """
-        records = self._coordinator.records
+        records = self.coordinator.records
         outcomes = await records.outcomes()
         unreadable = {
             name: str(v) for name, v in outcomes.items() if isinstance(v, InvalidDocument)
@@ -481,15 +467,15 @@ class Leader:
         scheduler = cluster_map.scheduler(run)
         assert scheduler is not None
         try:
-            return await self._is_finished(scheduler.address, run)
+            return await self.is_finished(scheduler.address, run)
         except ParamserverError as error:
             log.debug("cannot query the phase of run %s: %s", run, error)
             return False
 
     async def _write(self, cluster_map: ClusterMap, version: int) -> None:
-        if version == ABSENT and not self._view.map.revision:
+        if version == ABSENT and not self.view.map.revision:
             await self._check_no_map_exists()
-        await self._coordinator.records.put_map(cluster_map.dump(), version)
+        await self.coordinator.records.put_map(cluster_map.dump(), version)
         self._last_stored = cluster_map
         self.wake()
 
@@ -502,12 +488,12 @@ class Leader:
             BadVersion: A member had a map, which this peer has now adopted; or a peer with a map
                 may still rejoin.
         """
-        members = self._coordinator.members
+        members = self.coordinator.members
         await self._fetch_maps([m for m in members.current.values() if m != members.own_info])
-        if self._view.map.revision:
+        if self.view.map.revision:
             self.wake()
             raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
-        if self._clock() < self._rejoin_deadline:
+        if self.clock() < self._rejoin_deadline:
             raise BadVersion("waiting for peers that may rejoin with an earlier cluster map")
 
     async def recover_map(self) -> None:
@@ -519,26 +505,25 @@ class Leader:
         initial revision is a timestamp, and if a reboot set the clock back, members would ignore this
         peer's maps.
         """
+        queried: set[PeerId] = set()
         while True:
-            known = self._view.map.revision
-            current, members = self._members_by_id(), self._coordinator.members
+            known = self.view.map.revision
+            current, members = self._members_by_id(), self.coordinator.members
             others = {
                 peer: member for peer, member in current.items() if member != members.own_info
             }
-            new = [member for peer, member in others.items() if peer not in self._queried]
+            new = [member for peer, member in others.items() if peer not in queried]
             responded = await self._fetch_maps(new)
-            self._queried = self._queried & current.keys() | responded
-            if self._view.map.revision != known:
+            queried = queried & current.keys() | responded
+            if self.view.map.revision != known:
                 self.wake()
-            elif (
-                not known and len(responded) == len(new) and self._clock() >= self._rejoin_deadline
-            ):
+            elif not known and len(responded) == len(new) and self.clock() >= self._rejoin_deadline:
                 with contextlib.suppress(StoreError):
-                    await self._coordinator.records.create_map(initial_map(time.time()).dump())
+                    await self.coordinator.records.create_map(initial_map(time.time()).dump())
             await asyncio.sleep(POLL_INTERVAL)
 
     def _members_by_id(self) -> dict[PeerId, MemberInfo]:
-        members = self._coordinator.members.current.values()
+        members = self.coordinator.members.current.values()
         return {member.id: member for member in members}
 
     async def _fetch_maps(self, members: Iterable[MemberInfo]) -> set[PeerId]:
@@ -547,11 +532,11 @@ class Leader:
 
         async def fetch(member: MemberInfo) -> None:
             try:
-                reply = await self._pool.request(
+                reply = await self.pool.request(
                     member.address, GetMap(0, 0.0), timeout=PROBE_TIMEOUT
                 )
                 if reply.document is not None:
-                    self._adopt(parse_map(reply.document))
+                    self.adopt(parse_map(reply.document))
                 responded.add(member.id)
             except ParamserverError as error:
                 log.debug("cannot fetch the cluster map from %s: %s", member.name, error)

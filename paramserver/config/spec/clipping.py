@@ -14,12 +14,9 @@ def global_norm(squares: Iterable[float | None]) -> float | None:
 
     The sum is exact, so the result does not depend on who adds the squares, or in which order.
     """
-    known = []
-    for square in squares:
-        if square is None:
-            return None
-        known.append(square)
-    return math.sqrt(math.fsum(known))
+    values = list(squares)
+    known = [square for square in values if square is not None]
+    return math.sqrt(math.fsum(known)) if len(known) == len(values) else None
 
 
 def clip_factor(norm: float, limit: float) -> float:

@@ -83,7 +83,7 @@ class CosineDecay(_DecaySchedule):
 Pairs = tuple[tuple[int, float], ...]
 """A piecewise constant schedule: (first update, value) pairs, starting at update 0."""
 
-_KINDS: dict[str, type[StepDecay] | type[ExponentialDecay] | type[CosineDecay]] = {
+_KINDS: dict[str, type[_DecaySchedule]] = {
     "step": StepDecay,
     "exponential": ExponentialDecay,
     "cosine": CosineDecay,

@@ -219,13 +219,9 @@ class RunSpec(FrozenModel):
     recipe: dict[str, object] = Field(default_factory=dict)
 
     @model_validator(mode="after")
-    def _check_worker_limits(self) -> Self:
+    def _check(self) -> Self:
         if self.max_workers is not None and self.max_workers < self.min_workers:
             raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
-        return self
-
-    @model_validator(mode="after")
-    def _check_step_limit(self) -> Self:
         counts_steps = self.table.consistency == "bsp" or self.diloco is not None
         if self.max_steps is not None and (
             not counts_steps or self.uses_solver or self.pretraining
@@ -233,18 +229,10 @@ class RunSpec(FrozenModel):
             raise ValueError("max_steps requires BSP or DiLoCo, without a solver or pretraining")
         if self.examples_in(self.epochs - 1) <= 0:
             raise ValueError("in DiLoCo, max_steps must reach into the last epoch")
-        return self
-
-    @model_validator(mode="after")
-    def _check_rows(self) -> Self:
         if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
             raise ValueError(
                 'sparse tables require mode "gradient", a dense weight, and no pretraining'
             )
-        return self
-
-    @model_validator(mode="after")
-    def _check_diloco(self) -> Self:
         has_optimizer = self.local_optimizer is not None or self.runs_script
         if self.diloco is not None and (
             self.table.consistency != "asp" or not has_optimizer or self.pretraining

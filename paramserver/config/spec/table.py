@@ -195,11 +195,6 @@ class Optimizer(Hyperparameters, FrozenModel):
         started = bisect_right(self.phases, update, key=attrgetter("first"))
         return self.phases[started - 1] if started else None
 
-    def _schedule_at(self, update: int) -> tuple[Schedule, int]:
-        """Return the schedule that applies to a server update, and the update's index in it."""
-        phase = self.phase_at(update) if self.phases else None
-        return (self, update) if phase is None else (phase, update - phase.first)
-
     def rate_at(self, update: int, fixed_rate: float | None = None) -> float:
         """Return the learning rate of a server update (counted from 0), or ``fixed_rate`` if given."""
         return self.hyperparameters_at(update, fixed_rate)[0]
@@ -212,14 +207,13 @@ class Optimizer(Hyperparameters, FrozenModel):
         The optimizer step counts from 1 since the state was last zeroed, as Adam's bias correction
         needs. A ``fixed_rate`` replaces the scheduled rate and its warm-up.
         """
-        schedule, since = self._schedule_at(update) if self.phases else (self, update)
-        return (
-            rate_at(schedule.learning_rate, since, schedule.warmup)
-            if fixed_rate is None
-            else fixed_rate,
-            piecewise_value_at(schedule.momentum, since),
-            1 + (since if self.reset_every is None else since % self.reset_every),
-        )
+        phase = self.phase_at(update) if self.phases else None
+        schedule, since = (self, update) if phase is None else (phase, update - phase.first)
+        rate = fixed_rate
+        if rate is None:
+            rate = rate_at(schedule.learning_rate, since, schedule.warmup)
+        step = 1 + (since if self.reset_every is None else since % self.reset_every)
+        return rate, piecewise_value_at(schedule.momentum, since), step
 
 
 class Compression(FrozenModel):

@@ -88,22 +88,11 @@ class EvalStatsReceived:
     stats: bytes
 
 
-Event = (
-    Report
-    | Heartbeat
-    | RequestPull
-    | Leave
-    | Tick
-    | Stalled
-    | Disconnected
-    | Suspected
-    | RequestExpired
-    | EvictionConfirmed
-    | EvalStatsReceived
-    | BestModelSaved
-    | StopRun
+ControlRequest = (
+    StopRun
     | TakeSnapshot
     | ResumeRun
+    | BestModelSaved
     | RequestCheckpoint
     | CheckpointDone
     | SetBatchSize
@@ -111,3 +100,20 @@ Event = (
     | SetWorkerEnabled
     | SolverStepDone
 )
+"""The requests of a run's driver and operators, which are passed to the run unchanged."""
+
+WorkerRequest = Report | Heartbeat | RequestPull | Leave
+"""The requests of workers. Each names the incarnation that sent it."""
+
+Observation = (
+    Tick
+    | Stalled
+    | Disconnected
+    | Suspected
+    | RequestExpired
+    | EvictionConfirmed
+    | EvalStatsReceived
+)
+"""The events that the scheduler's service creates itself."""
+
+Event = WorkerRequest | ControlRequest | Observation

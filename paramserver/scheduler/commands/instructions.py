@@ -16,11 +16,14 @@ from paramserver.scheduler.messages import (
     Work,
 )
 
+Answer = Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt
+"""The messages with which a run replies to a request that does not wait for a task."""
+
 
 class Respond(NamedTuple):
     """Send `message` to the peer that sent the event."""
 
-    message: Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt
+    message: Answer
 
 
 class Reject(NamedTuple):

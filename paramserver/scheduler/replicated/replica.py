@@ -14,8 +14,7 @@ from paramserver.errors import Moved, NotReady, WrongAttempt
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.rpc.wire.codec import pack, unpack
-from paramserver.scheduler.commands.history import LogEntry
-from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
+from paramserver.scheduler.replicated.replicated_run import LogEntry, ReplicatedRun
 from paramserver.shard.replication.messages import ReplicateCommands, ReplicateCommandsReply
 
 

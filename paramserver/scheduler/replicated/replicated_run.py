@@ -7,19 +7,49 @@ Schneider 2004).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
+from paramserver.rpc.wire import registry
 from paramserver.scheduler.commands.events import Event
-from paramserver.scheduler.commands.history import LogEntry
 from paramserver.scheduler.commands.instructions import Instruction
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serialization import dumps, loads
+
+VERSION = 2
+"""Format version of commands. Increase it when an existing event changes its meaning."""
+
+
+class LogEntry(NamedTuple):
+    """A log entry: an event, its 1-based index, and the run time at which it was handled."""
+
+    number: int
+    at: float
+    event: Event
+
+    def encode(self) -> tuple[int, int, float, int, bytes]:
+        """Return the command as msgpack-compatible values."""
+        return VERSION, self.number, self.at, *registry.encode(self.event)
+
+    @classmethod
+    def decode(cls, values: Sequence[Any]) -> LogEntry:
+        """Parse the output of `encode`.
+
+        Raises:
+            BadMessage: The command has another format version or does not contain an event.
+        """
+        version, number, at, kind, meta = values
+        if version != VERSION:
+            raise BadMessage(f"command {number} has version {version}, expected {VERSION}")
+        event = registry.decode(kind, meta, max_size=len(meta))  # it may embed a large body
+        if not isinstance(event, Event):
+            raise BadMessage(f"command {number} is a {type(event).__name__}, not an event")
+        return cls(number, at, event)
 
 
 class CommandOutput(NamedTuple):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import EVICTION_TIMEOUT_FRACTION
@@ -19,6 +20,7 @@ from paramserver.shard.messages import Evict, SliceRef
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class Evictions:
     """Fences off the evicted workers whose assignments the run withholds.
 
@@ -30,20 +32,13 @@ class Evictions:
         retry_interval: Seconds between attempts.
     """
 
-    def __init__(
-        self,
-        replicated: ReplicatedRun,
-        pool: ConnectionPool,
-        view: MapView,
-        confirm: Callable[[EvictionConfirmed], None],
-        retry_interval: float,
-    ) -> None:
-        self._spec = replicated.spec
-        self._replicated = replicated
-        self._pool = pool
-        self._view = view
-        self._confirm = confirm
-        self._retry_interval = retry_interval
+    replicated: ReplicatedRun
+    pool: ConnectionPool
+    view: MapView
+    confirm: Callable[[EvictionConfirmed], None]
+    retry_interval: float
+
+    def __post_init__(self) -> None:
         self._wakeup = asyncio.Event()
         self._unconfirmed: set[PeerId] = set()
 
@@ -55,16 +50,16 @@ class Evictions:
         """Fence off evicted workers until cancelled."""
         while True:
             self._wakeup.clear()
-            for peer in list(self._replicated.run.ranges.withheld):
+            for peer in list(self.replicated.run.ranges.withheld):
                 await self._evict(peer)
-            timeout = self._retry_interval if self._replicated.run.ranges.withheld else None
+            timeout = self.retry_interval if self.replicated.run.ranges.withheld else None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
                     await self._wakeup.wait()
 
     async def _evict(self, peer: PeerId) -> None:
         """Ask every primary to reject a worker, and confirm the eviction if all of them agree."""
-        spec, cluster_map = self._spec, self._view.map
+        spec, cluster_map = self.replicated.spec, self.view.map
         entry = cluster_map.tables.get(spec.table_name)
         if entry is None:
             return
@@ -75,7 +70,7 @@ class Evictions:
         highest = -1
         try:
             for address, slices in sorted(primaries.items()):
-                reply = await self._pool.request(
+                reply = await self.pool.request(
                     address,
                     Evict(spec.table_name, *peer, slices),
                     timeout=EVICTION_TIMEOUT_FRACTION * spec.timeout,
@@ -88,4 +83,4 @@ class Evictions:
                 self._unconfirmed.add(peer)
             return
         self._unconfirmed.discard(peer)
-        self._confirm(EvictionConfirmed(*peer, highest))
+        self.confirm(EvictionConfirmed(*peer, highest))

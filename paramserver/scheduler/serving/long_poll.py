@@ -8,20 +8,11 @@ from typing import Generic, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.scheduler.messages import (
-    Ack,
-    CheckpointRequested,
-    SnapshotAt,
-    StepPlan,
-    SyncState,
-    TrainRange,
-)
+from paramserver.scheduler.commands.instructions import Answer
 
 A = TypeVar("A")
 
-Reply = (
-    Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt | ParamserverError
-)
+Reply = Answer | ParamserverError
 """The outcome of an event, for the peer that sent it."""
 
 

@@ -36,6 +36,7 @@ from paramserver.rpc.requests import (
     handles,
 )
 from paramserver.scheduler.commands.events import (
+    ControlRequest,
     Disconnected,
     EvalStatsReceived,
     Event,
@@ -43,6 +44,7 @@ from paramserver.scheduler.commands.events import (
     Stalled,
     Suspected,
     Tick,
+    WorkerRequest,
 )
 from paramserver.scheduler.commands.instructions import (
     Assign,
@@ -59,26 +61,16 @@ from paramserver.scheduler.messages import (
     AwaitDirective,
     AwaitSnapshot,
     AwaitStep,
-    BestModelSaved,
-    CheckpointDone,
     EvalStatsChunk,
     FetchEvalStats,
     Heartbeat,
     Leave,
     PullPermit,
     Report,
-    RequestCheckpoint,
     RequestPull,
-    ResumeRun,
     RunStatus,
-    SetBatchSize,
-    SetLearningRate,
-    SetWorkerEnabled,
     SnapshotAt,
-    SolverStepDone,
     StepLoss,
-    StopRun,
-    TakeSnapshot,
     WatchRun,
     Work,
 )
@@ -93,19 +85,6 @@ log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
-ControlRequest = (
-    StopRun
-    | TakeSnapshot
-    | ResumeRun
-    | BestModelSaved
-    | RequestCheckpoint
-    | CheckpointDone
-    | SetBatchSize
-    | SetLearningRate
-    | SetWorkerEnabled
-    | SolverStepDone
-)
-"""Requests from the driver or an operator that are passed to the run unchanged, as events."""
 
 MAX_CHUNK_BYTES = 1 << 19
 """Maximum bytes of evaluation statistics in one reply."""
@@ -353,7 +332,7 @@ class SchedulerService:
         entry = self._view.map.runs.get(self.spec.name)
         return entry.waits_for if entry is not None else None
 
-    def _check_worker(self, request: Request[Report | Heartbeat | RequestPull | Leave]) -> None:
+    def _check_worker(self, request: Request[WorkerRequest]) -> None:
         """Reject a request from a worker that is on another attempt of the run."""
         if request.attempt != self.spec.attempt:
             raise WrongAttempt(
@@ -411,9 +390,8 @@ class SchedulerService:
         await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         silent = self._now() > self._driver_deadline
         status = RunStatus(self.run.revision, self.describe(), driver_silent=silent)
-        await (
-            self._wait_committed()
-        )  # after describing, so no failover can roll back what we report
+        # Waiting after the reply is built ensures that no failover can undo what it reports.
+        await self._wait_committed()
         return Response(status)
 
     @handles(AwaitDirective)
@@ -421,9 +399,8 @@ class SchedulerService:
         query = request.message
         await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         directive = build_directive(self.run, self._replicated.time(self._now()))
-        await (
-            self._wait_committed()
-        )  # after describing, so no failover can roll back what we report
+        # Waiting after the reply is built ensures that no failover can undo what it reports.
+        await self._wait_committed()
         # The driver does not poll while it transfers weights, which may take arbitrarily long.
         busy = directive.initializing or directive.save_best is not None
         self._driver_deadline = math.inf if busy else self._now() + self.spec.recovery_timeout

@@ -17,9 +17,8 @@ from paramserver.base.clock import Clock
 from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, POLL_INTERVAL
 from paramserver.cluster.chain import CatchUpStatus, Position, Replica
-from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map import ClusterMap, positions_of
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.positions import positions_of
 from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
 from paramserver.errors import (
     NotReady,

@@ -279,11 +279,11 @@ class Cluster:
 
     def write(self, op: Op) -> None:
         """Apply an operation to the tree immediately."""
-        self.tree.multi(self.tree.sessions()[0], [op])
+        self.tree.multi(next(iter(self.tree.sessions)), [op])
 
     def writes_map(self, request: Transact) -> bool:
         """Return True if a transaction writes the cluster map."""
-        return any(name == "set" and path == f"{self.base}/map" for name, path, *_ in request.ops)
+        return any(op.kind == "set" and op.path == f"{self.base}/map" for op in request.ops)
 
     def leader(self) -> tuple[str, int] | None:
         """Return the path and session of the oldest candidate, or None if there is none."""

@@ -21,6 +21,7 @@ from paramserver.scheduler.messages import Heartbeat, Report, WatchRun
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
+from tests.harness.coordination_clusters import put_config
 
 DRAIN_LIMIT = 6.0
 
@@ -139,7 +140,7 @@ async def test_queued_run_is_not_placed_on_a_draining_peer(tmp_path: Path) -> No
         spec = spec.model_copy(update={"driver": tuple(running.host.me)})
         asked: list[Any] = []
         running.peers[0].requests.handlers[WatchRun] = asked.append
-        await records.put_config(spec.name, spec.model_dump(mode="json"))
+        await put_config(records, spec.name, spec.model_dump(mode="json"))
         async with open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=DRAIN_LIMIT
         ) as client:
@@ -165,7 +166,9 @@ async def test_drain_does_not_wait_for_a_dead_driver(
         )
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
-            await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
+            await put_config(
+                driver.coordinator.records, orphan.name, orphan.model_dump(mode="json")
+            )
             assert await view.changes.until(lambda: view.map.default_run is not None, 30.0)
         async with asyncio.timeout(DRAIN_LIMIT):
             await running.peers[0].drain()

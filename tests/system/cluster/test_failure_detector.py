@@ -70,6 +70,6 @@ async def test_dead_peer_is_removed_within_a_second(caplog: pytest.LogCaptureFix
         # Its session stays open, like that of a process that crashed.
         await spare._listener.close(0.1)
         await proxy.close()
-        spare.coordinator.members._own_info = None
+        spare.coordinator.members.own_info = None
         await until(lambda: "spare" not in leader.coordinator.members.current, 1.0)
         await until(lambda: leader.coordinator.removals.removed == {tuple(spare.me)})

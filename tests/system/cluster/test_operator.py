@@ -10,6 +10,7 @@ from paramserver.client.connect import open_client
 from paramserver.client.operator import Operator
 from paramserver.errors import NotReady
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
+from tests.harness.coordination_clusters import put_config
 
 
 async def test_checkpoint_fails_when_the_driver_is_silent() -> None:
@@ -18,7 +19,7 @@ async def test_checkpoint_fails_when_the_driver_is_silent() -> None:
     async with cluster(both=1) as running:
         host = running.host
         spec = spec.model_copy(update={"driver": tuple(host.me), "recovery_timeout": 2.0})
-        await host.coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
+        await put_config(host.coordinator.records, spec.name, spec.model_dump(mode="json"))
         await until(lambda: host.view.map.default_run is not None)
         async with (
             open_client(

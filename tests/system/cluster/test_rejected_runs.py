@@ -15,6 +15,7 @@ from paramserver.scheduler.messages import Report
 from paramserver.shard.messages import Pull, Push
 from tests.harness.cluster import cluster, plan_of, recipe_of, until
 from tests.harness.computes import Wrapped
+from tests.harness.coordination_clusters import put_config
 
 
 async def test_run_spec_with_unknown_keys_is_rejected_immediately(tmp_path: Path) -> None:
@@ -56,7 +57,7 @@ async def test_workers_reject_an_invalid_recipe_and_join_the_next_run(
     invalid = spec.model_copy(update={"name": "invalid", **changes})
     async with cluster(shards=1, workers=1) as running:
         records = running.host.coordinator.records
-        await records.put_config("invalid", invalid.model_dump(mode="json"))
+        await put_config(records, "invalid", invalid.model_dump(mode="json"))
         run = running.peers[0].runs
         await until(lambda: (run.document() or {}).get("error") is not None)
         assert reason in str((run.document() or {})["error"])
@@ -80,7 +81,7 @@ async def test_worker_with_rejected_pushes_joins_the_next_run(
     slow = {"worker-2": lambda inner: Wrapped(inner, before, lambda: None)}
     async with cluster(shards=2, workers=1, wrap=slow) as running:
         coordinator, view = running.host.coordinator, running.host.view
-        await coordinator.records.put_config(plan.run, spec.model_dump(mode="json"))
+        await put_config(coordinator.records, plan.run, spec.model_dump(mode="json"))
         scheduler = running.peers[0].runs
         await until(lambda: (scheduler.document() or {}).get("steps", 0) > 0)
         # Move all slices to the other shard, which has no weights for them, while the worker is
@@ -123,7 +124,7 @@ async def test_request_handler_error_ends_the_run_but_not_the_worker(
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     async with cluster(shards=1, workers=1) as running:
         records, shard = running.host.coordinator.records, running.peers[0]
-        await records.put_config(plan.run, spec.model_dump(mode="json"))
+        await put_config(records, plan.run, spec.model_dump(mode="json"))
         await until(lambda: (shard.runs.document() or {}).get("steps", 0) > 0)
         serving = shard.requests.handlers[message_type]
         shard.requests.handlers[message_type] = fail

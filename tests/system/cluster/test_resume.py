@@ -16,6 +16,7 @@ from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
 from paramserver.client.routing import Router
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
+from tests.harness.coordination_clusters import put_config
 
 PERSISTENT: dict[str, Any] = {
     "model": {"layers": [{"units": 12, "activation": "sigmoid"}, {"units": 8}, {}]},
@@ -168,9 +169,9 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         dead = spec.model_copy(update={"driver": ("dead", 1)})
         host = running.host
         # The leader starts no run whose driver is already gone.
-        await host.coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
+        await put_config(host.coordinator.records, spec.name, spec.model_dump(mode="json"))
         assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 30.0)
-        await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
+        await put_config(host.coordinator.records, dead.name, dead.model_dump(mode="json"))
         client = SnapshotClient(
             Router(host.pool, host.maps, dead.table_name, dead.attempt, timeout=5.0), host.me
         )

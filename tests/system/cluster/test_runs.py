@@ -22,6 +22,7 @@ from paramserver.peer.peer import Peer
 from paramserver.training.task import Compute, StepResult
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.computes import Poisoned, StartTogether, Wrapped, worker_role
+from tests.harness.coordination_clusters import put_config
 from tests.harness.faults.proxy import Proxy
 
 
@@ -56,7 +57,9 @@ async def test_orphaned_run_does_not_block_the_next(tmp_path: Path) -> None:
         )
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
-            await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
+            await put_config(
+                driver.coordinator.records, orphan.name, orphan.model_dump(mode="json")
+            )
             view = running.host.view
             assert await view.changes.until(lambda: view.map.default_run is not None, 30.0)
         plan = plan_of(recipe_of(train__epochs=1))
@@ -140,7 +143,9 @@ async def test_orphaned_run_is_withdrawn_after_recovery_timeout() -> None:
         view = running.host.view
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me), "recovery_timeout": 0.5})
-            await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
+            await put_config(
+                driver.coordinator.records, orphan.name, orphan.model_dump(mode="json")
+            )
             assert await view.changes.until(lambda: view.map.default_run is not None, 30.0)
         assert await view.changes.until(lambda: view.map.default_run is None, 30.0)
         assert await running.host.coordinator.records.configs() == {}
@@ -159,7 +164,7 @@ async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: P
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         coordinator = running.host.coordinator
         early = spec.model_copy(update={"name": "early", "driver": tuple(running.host.me)})
-        await coordinator.records.put_config(early.name, early.model_dump(mode="json"))
+        await put_config(coordinator.records, early.name, early.model_dump(mode="json"))
         assert await asyncio.to_thread(preparing.wait, 60.0)
         await coordinator.records.delete_config(early.name)
         for peer in (running.host, *running.peers):
@@ -190,7 +195,7 @@ async def test_worker_with_a_stale_map_joins_the_new_attempt(
             )
             spec = spec.model_copy(update={"driver": tuple(host.me)})
             records = host.coordinator.records
-            await records.put_config(spec.name, spec.model_dump(mode="json"))
+            await put_config(records, spec.name, spec.model_dump(mode="json"))
 
             def state() -> dict[str, Any]:
                 return running.peers[0].runs.document() or {}
@@ -198,7 +203,7 @@ async def test_worker_with_a_stale_map_joins_the_new_attempt(
             await until(lambda: state().get("steps", 0) > 0)
             proxy.frozen = True
             again = spec.model_copy(update={"attempt": spec.attempt + 1, "epochs": 1})
-            await records.put_config(spec.name, again.model_dump(mode="json"))
+            await put_config(records, spec.name, again.model_dump(mode="json"))
             await until(lambda: "is at attempt 2, not 1" in caplog.text)
             assert late.view.map.default_run is not None
             assert late.view.map.default_run.attempt == 1

@@ -32,6 +32,7 @@ from paramserver.errors import (
     NodeExists,
     Unavailable,
 )
+from tests.harness.coordination_clusters import put_config
 from tests.harness.zookeeper.server import LocalEnsemble
 
 T = 1.0
@@ -95,7 +96,7 @@ async def leading(
 
 async def test_another_client_reads_the_tree_as_documented(zookeeper: str, path: str) -> None:
     async def work(coordinator: Coordinator) -> None:
-        await coordinator.records.put_config("run", {"epochs": 3})
+        await put_config(coordinator.records, "run", {"epochs": 3})
         await coordinator.records.put_map({"revision": 1}, -1)
         seen = await asyncio.to_thread(read, zookeeper, f"{path}/lab/3")
         assert seen["members"] == ["me"]

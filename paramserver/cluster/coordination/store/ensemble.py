@@ -7,6 +7,7 @@ import logging
 import random
 import ssl
 import time
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from paramserver.base.clock import Clock
@@ -24,27 +25,21 @@ from paramserver.errors import ConfigurationError, Unreachable
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class EnsembleDialer:
     """Connects one session to the servers of a ZooKeeper ensemble, in round-robin order."""
 
-    def __init__(
-        self,
-        address: EnsembleAddress,
-        *,
-        session_timeout: float,
-        credentials: ZooKeeperCredentials | None = None,
-        tls: ssl.SSLContext | None = None,
-        create_chroot: bool = True,
-        clock: Clock = time.monotonic,
-    ) -> None:
-        self._address = address
-        self._create_chroot = create_chroot
-        self._timeout = session_timeout
-        self._credentials = credentials
-        self._tls = tls
-        self._clock = clock
+    address: EnsembleAddress
+    _: KW_ONLY
+    session_timeout: float
+    credentials: ZooKeeperCredentials | None = None
+    tls: ssl.SSLContext | None = None
+    create_chroot: bool = True
+    clock: Clock = time.monotonic
+
+    def __post_init__(self) -> None:
         self.record = SessionRecord()
-        self._next = random.randrange(len(address.hosts))  # spreads a cluster over the servers
+        self._next = random.randrange(len(self.address.hosts))  # spreads a cluster over the servers
 
     async def dial(self, seconds: float) -> StoreLink:
         """Connect to the next reachable server, trying each once within ``seconds`` in total.
@@ -53,30 +48,28 @@ class EnsembleDialer:
             Unreachable: No server accepted the connection.
         """
         self._reset_zxid_if_rebuilt()
-        hosts, why = self._address.hosts, "none was tried"
-        deadline = self._clock() + seconds
+        hosts, why = self.address.hosts, "none was tried"
+        deadline = self.clock() + seconds
         for tried in range(len(hosts)):
             host, port = hosts[self._next % len(hosts)]
             self._next += 1
-            share = (deadline - self._clock()) / (len(hosts) - tried)
+            share = (deadline - self.clock()) / (len(hosts) - tried)
             try:
                 reader, writer = await self._connect(host, port, max(share, 0.001))
-            except TimeoutError:
-                why = f"{host}:{port}: no connection within {share:.1f} s"
-                self.record.refused.pop(f"{host}:{port}", None)
-                continue
             except (OSError, UnicodeError) as error:
                 why = f"{host}:{port}: {getattr(error, 'strerror', None) or error}"
+                if isinstance(error, TimeoutError):
+                    why = f"{host}:{port}: no connection within {share:.1f} s"
                 self.record.refused.pop(f"{host}:{port}", None)
                 continue
             return ZooKeeperLink(
                 reader,
                 writer,
                 f"{host}:{port}",
-                self._address.chroot,
+                self.address.chroot,
                 self.record,
-                self._credentials,
-                create_chroot=self._create_chroot,
+                self.credentials,
+                create_chroot=self.create_chroot,
             )
         raise Unreachable(f"ZooKeeper is unreachable ({why})")
 
@@ -85,10 +78,8 @@ class EnsembleDialer:
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         async with asyncio.timeout(timeout):
             connected = await connect_to(host, port, timeout=timeout)
-            name = host if self._tls is not None else None
-            return await asyncio.open_connection(
-                sock=connected, ssl=self._tls, server_hostname=name
-            )
+            name = host if self.tls is not None else None
+            return await asyncio.open_connection(sock=connected, ssl=self.tls, server_hostname=name)
 
     def _reset_zxid_if_rebuilt(self) -> None:
         """Reset the last seen zxid if all servers rejected the session for two session timeouts.
@@ -98,12 +89,12 @@ class EnsembleDialer:
         """
         record, now = self.record, asyncio.get_running_loop().time()
         since = record.refused.values()
-        all_rejected = len(since) == len(self._address.hosts)
-        if record.zxid and all_rejected and now - max(since) > 2 * self._timeout:
+        all_rejected = len(since) == len(self.address.hosts)
+        if record.zxid and all_rejected and now - max(since) > 2 * self.session_timeout:
             log.error(
                 "ZooKeeper %s lost acknowledged transactions: if the ensemble was rebuilt, "
                 "increase cluster.generation on every peer",
-                self._address,
+                self.address,
             )
             record.zxid = 0
             record.refused.clear()

@@ -13,7 +13,6 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from enum import Enum
 from typing import Literal, NamedTuple, Protocol, TypeVar
 
@@ -60,48 +59,49 @@ class Stat(NamedTuple):
     owner: int
 
 
-@dataclass(frozen=True, slots=True)
-class Check:
+class Check(NamedTuple):
     """Fail the transaction unless the znode has this version."""
 
     path: str
     version: int
+    kind: Literal["check"] = "check"
 
 
-@dataclass(frozen=True, slots=True)
-class Create:
+class Create(NamedTuple):
     """Create a znode. A sequential znode gets a ten-digit suffix."""
 
     path: str
     data: bytes
     ephemeral: bool = False
     sequential: bool = False
+    kind: Literal["create"] = "create"
 
     def __repr__(self) -> str:
         return f"Create({self.path!r}, {len(self.data)} bytes)"
 
 
-@dataclass(frozen=True, slots=True)
-class Set:
+class Set(NamedTuple):
     """Replace a znode's data if its version matches."""
 
     path: str
     data: bytes
     version: int
+    kind: Literal["set"] = "set"
 
     def __repr__(self) -> str:
         return f"Set({self.path!r}, {len(self.data)} bytes, version {self.version})"
 
 
-@dataclass(frozen=True, slots=True)
-class Delete:
+class Delete(NamedTuple):
     """Delete a childless znode if its version matches."""
 
     path: str
     version: int
+    kind: Literal["delete"] = "delete"
 
 
 Op = Check | Create | Set | Delete
+"""An operation in a transaction. It is sent as a list, in which ``kind`` identifies the class."""
 
 
 class Written(NamedTuple):

@@ -5,16 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from paramserver.cluster.coordination.store.interface import (
-    Check,
-    Create,
-    Delete,
     FiredWatch,
     Op,
     OpResult,
-    Set,
     Stat,
 )
-from paramserver.errors import BadMessage
 from paramserver.rpc.wire.registry import RequestMessage, message
 
 
@@ -23,17 +18,6 @@ class Caller(NamedTuple):
 
     session: int
     attachment: int
-
-
-class OpRecord(NamedTuple):
-    """Wire form of a "check", "create", "set" or "delete" operation; unused fields are empty."""
-
-    kind: str
-    path: str
-    data: bytes = b""
-    version: int = 0
-    ephemeral: bool = False
-    sequential: bool = False
 
 
 @message(33)
@@ -115,7 +99,7 @@ class Transact(RequestMessage[TransactReply]):
     """Apply the operations atomically (ZooKeeper's multi)."""
 
     caller: Caller
-    ops: list[OpRecord]
+    ops: list[Op]
 
 
 @message(43)
@@ -149,31 +133,3 @@ class SyncTree(RequestMessage[Done]):
 
     caller: Caller
     path: str
-
-
-def op_to_wire(op: Op) -> OpRecord:
-    """Return an operation in its wire form."""
-    match op:
-        case Check(path, version):
-            return OpRecord("check", path, version=version)
-        case Create(path, data, ephemeral, sequential):
-            return OpRecord("create", path, data, 0, ephemeral, sequential)
-        case Set(path, data, version):
-            return OpRecord("set", path, data, version)
-        case Delete(path, version):
-            return OpRecord("delete", path, version=version)
-
-
-def op_from_wire(op: OpRecord) -> Op:
-    """Decode an operation, or raise `BadMessage` if its kind is unknown."""
-    kind, path, data, version, ephemeral, sequential = op
-    match kind:
-        case "check":
-            return Check(path, version)
-        case "create":
-            return Create(path, data, ephemeral, sequential)
-        case "set":
-            return Set(path, data, version)
-        case "delete":
-            return Delete(path, version)
-    raise BadMessage(f"unknown operation {kind!r}: expected check, create, set or delete")

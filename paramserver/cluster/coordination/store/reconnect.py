@@ -11,6 +11,7 @@ import contextlib
 import logging
 import random
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import NoReturn, TypeVar, cast
 
 from paramserver.base.timing import (
@@ -61,6 +62,7 @@ CLOSE_TIMEOUT = 1.0
 """Seconds to wait for the reply to `CloseSession`."""
 
 
+@dataclass(eq=False, repr=False)
 class SessionKeeper:
     """Maintains a session: sends keepalives, polls for watch events and reconnects.
 
@@ -72,20 +74,14 @@ class SessionKeeper:
         attached: Called after each connect, with True if the session is new.
     """
 
-    def __init__(
-        self,
-        dial: Dial,
-        host: str,
-        session: StoreSession,
-        *,
-        fire: Callable[[str, WatchKind], None],
-        attached: Callable[[bool], None],
-    ) -> None:
-        self.host = host
-        self.session = session
-        self._dial = dial
-        self._fire = fire
-        self._on_attached = attached
+    dial: Dial
+    host: str
+    session: StoreSession
+    _: KW_ONLY
+    fire: Callable[[str, WatchKind], None]
+    attached: Callable[[bool], None]
+
+    def __post_init__(self) -> None:
         self._link: StoreLink | None = None
         self._broken: asyncio.Future[None] | None = None
         self._caller = Caller(0, 0)
@@ -170,12 +166,8 @@ class SessionKeeper:
             )
             try:
                 if link is None:
-                    link = await self._attach(
-                        max(
-                            STORE_CONNECT_TIMEOUT_FRACTION * self.session.timeout,
-                            MIN_RECONNECT_DELAY,
-                        )
-                    )
+                    seconds = max(STORE_CONNECT_TIMEOUT_FRACTION * timeout, MIN_RECONNECT_DELAY)
+                    link = await self._attach(seconds)
                 attempt, delay = 0, backoff(0)
                 await self._serve(link)
             except SessionExpired as error:
@@ -201,7 +193,7 @@ class SessionKeeper:
         """Connect, open or resume the session, and move it to CONNECTED."""
         session = self.session
         deadline = session.clock() + seconds
-        link = await self._dial(seconds)
+        link = await self.dial(seconds)
         opened: SessionOpened | None = None
         sent = session.clock()
         try:
@@ -231,7 +223,7 @@ class SessionKeeper:
         session.move(session.state, session=opened.session)
         session.acknowledge(opened.session, sent)
         session.move(SessionState.CONNECTED)
-        self._on_attached(renewed)
+        self.attached(renewed)
         return link
 
     # While connected
@@ -270,7 +262,7 @@ class SessionKeeper:
             )
             for number, path, kind in reply.events:
                 self._last_event = max(self._last_event, number)
-                self._fire(path, cast(WatchKind, kind))
+                self.fire(path, cast(WatchKind, kind))
 
     async def _until_broken(self) -> None:
         if self._broken is not None:

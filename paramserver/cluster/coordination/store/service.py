@@ -25,7 +25,6 @@ from paramserver.cluster.coordination.store.messages import (
     SyncTree,
     Transact,
     TransactReply,
-    op_from_wire,
 )
 from paramserver.cluster.coordination.store.tree import Tree
 from paramserver.errors import BadMessage, Unavailable, Unsupported
@@ -128,7 +127,7 @@ class StoreService:
 
     def _transact(self, message: Transact) -> TransactReply:
         session = self._touch(message.caller)
-        return TransactReply(self._tree.multi(session, [op_from_wire(op) for op in message.ops]))
+        return TransactReply(self._tree.multi(session, message.ops))
 
     def _arm(self, message: AddWatch) -> Done:
         session = self._touch(message.caller)

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from paramserver.base.clock import Clock
 from paramserver.cluster.coordination.store.interface import (
@@ -28,14 +29,17 @@ from paramserver.cluster.coordination.store.interface import (
 )
 from paramserver.cluster.coordination.store.messages import (
     AddWatch,
+    Caller,
     GetNode,
     ListChildren,
     SyncTree,
     Transact,
-    op_to_wire,
 )
 from paramserver.cluster.coordination.store.reconnect import SessionKeeper
 from paramserver.cluster.coordination.store.watches import StoreWatches
+from paramserver.rpc.wire.registry import RequestMessage
+
+A = TypeVar("A")
 
 
 class CoordinationStore:
@@ -105,10 +109,7 @@ class CoordinationStore:
 
     async def get(self, path: str) -> tuple[bytes, Stat]:
         """Return a znode's data and stat, or raise `NoNode`."""
-        await self._watches.wait_registered()
-        node = await self._keeper.request(
-            lambda caller: GetNode(caller=caller, path=path), writes=False
-        )
+        node = await self._read(lambda caller: GetNode(caller, path))
         return node.data, node.stat
 
     async def set(self, path: str, data: bytes, version: int) -> Stat:
@@ -131,11 +132,7 @@ class CoordinationStore:
 
     async def children(self, path: str) -> list[str]:
         """Return the sorted names of a znode's children, or raise `NoNode`."""
-        await self._watches.wait_registered()
-        reply = await self._keeper.request(
-            lambda caller: ListChildren(caller=caller, path=path), writes=False
-        )
-        return list(reply.names)
+        return list((await self._read(lambda caller: ListChildren(caller, path))).names)
 
     async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
         """Apply ``ops`` atomically and return their results.
@@ -144,16 +141,17 @@ class CoordinationStore:
             StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
         """
         check_sizes(ops)
-        wire = [op_to_wire(op) for op in ops]
-        reply = await self._keeper.request(
-            lambda caller: Transact(caller=caller, ops=wire), writes=True
-        )
+        reply = await self._keeper.request(lambda caller: Transact(caller, [*ops]), writes=True)
         return reply.results
 
     async def sync(self, path: str) -> None:
         """Make subsequent reads see all writes that any session completed before this call."""
+        await self._read(lambda caller: SyncTree(caller, path))
+
+    async def _read(self, build_request: Callable[[Caller], RequestMessage[A]]) -> A:
+        """Send a read after all pending watches are registered, so that they miss no later change."""
         await self._watches.wait_registered()
-        await self._keeper.request(lambda caller: SyncTree(caller=caller, path=path), writes=False)
+        return await self._keeper.request(build_request, writes=False)
 
     # Watches
 
@@ -171,9 +169,7 @@ class CoordinationStore:
 
     async def _arm(self, path: str, kind: WatchKind) -> None:
         await self._keeper.request(
-            lambda caller: AddWatch(caller=caller, path=path, kind=kind),
-            writes=True,
-            renews=False,
+            lambda caller: AddWatch(caller, path, kind), writes=True, renews=False
         )
 
     def _attached(self, renewed: bool) -> None:

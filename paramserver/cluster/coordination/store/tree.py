@@ -91,14 +91,14 @@ class Tree:
         self.zxid = 0
         self._nodes = {"/": _Node(b"", 0, 0)}
         self._bytes = 0
-        self._sessions: dict[int, _TreeSession] = {}
+        self.sessions: dict[int, _TreeSession] = {}
         self._watchers: dict[WatchKey, dict[int, None]] = {}  # in notification order
         self._last_seen = now
 
     def __repr__(self) -> str:
         return (
             f"<Tree at zxid {self.zxid}: {len(self._nodes)} nodes of {self._bytes} bytes, "
-            f"{len(self._sessions)} sessions>"
+            f"{len(self.sessions)} sessions>"
         )
 
     # Sessions
@@ -107,7 +107,7 @@ class Tree:
         """Expire the sessions that have timed out, and return their IDs."""
         self._compensate_stall(now)
         expired = [
-            session_id for session_id, session in self._sessions.items() if session.expires <= now
+            session_id for session_id, session in self.sessions.items() if session.expires <= now
         ]
         for session in expired:
             self.end(session)
@@ -120,10 +120,10 @@ class Tree:
             Unavailable: There are too many sessions, or the ID is 0 or in use.
         """
         self._compensate_stall(now)
-        if len(self._sessions) >= MAX_SESSIONS or not session or session in self._sessions:
-            raise Unavailable(f"the coordinator has {len(self._sessions)} sessions: try later")
+        if len(self.sessions) >= MAX_SESSIONS or not session or session in self.sessions:
+            raise Unavailable(f"the coordinator has {len(self.sessions)} sessions: try later")
         timeout = min(max(timeout, MIN_TIMEOUT), MAX_TIMEOUT)
-        self._sessions[session] = _TreeSession(timeout, now + timeout, attachment=1)
+        self.sessions[session] = _TreeSession(timeout, now + timeout, attachment=1)
         return 1, timeout
 
     def attach(self, session: int, now: float) -> tuple[int, float]:
@@ -152,12 +152,12 @@ class Tree:
 
     def attached(self, session: int, attachment: int) -> bool:
         """Return True if the session is live and ``attachment`` is its current connection."""
-        state = self._sessions.get(session)
+        state = self.sessions.get(session)
         return state is not None and state.attachment == attachment
 
     def end(self, session: int) -> None:
         """End a session, deleting its ephemeral znodes and watches."""
-        state = self._sessions.pop(session, None)
+        state = self.sessions.pop(session, None)
         if state is None:
             return
         for key in state.watches:
@@ -177,26 +177,22 @@ class Tree:
         """
         return self._require_session(session).changes
 
-    def sessions(self) -> list[int]:
-        """Return the IDs of the live sessions."""
-        return list(self._sessions)
-
     def _compensate_stall(self, now: float) -> None:
         elapsed = now - self._last_seen
         if elapsed > STALL_THRESHOLD:
-            for session in self._sessions.values():
+            for session in self.sessions.values():
                 session.expires += elapsed
         self._last_seen = now
 
     def _find(self, session: int, now: float) -> _TreeSession:
         self._compensate_stall(now)
-        state = self._sessions.get(session)
+        state = self.sessions.get(session)
         if state is not None and state.expires <= now:
             self.end(session)
         return self._require_session(session)
 
     def _require_session(self, session: int) -> _TreeSession:
-        state = self._sessions.get(session)
+        state = self.sessions.get(session)
         if state is None:
             raise SessionExpired(f"session {session:x} expired")
         return state
@@ -219,7 +215,7 @@ class Tree:
             Unavailable: The session has too many watches.
         """
         _parent_of(path)
-        state = self._sessions[session]
+        state = self.sessions[session]
         if len(state.watches) >= MAX_WATCHES:
             raise Unavailable(
                 f"the session has {len(state.watches)} watches; the limit is {MAX_WATCHES}"
@@ -334,14 +330,14 @@ class Tree:
         self._nodes[_parent_of(path)].children.add(_name_of(path))
         self._bytes += len(node.data)
         if node.owner:
-            self._sessions[node.owner].ephemerals.add(path)
+            self.sessions[node.owner].ephemerals.add(path)
 
     def _remove(self, path: str) -> None:
         node = self._nodes.pop(path)
         self._nodes[_parent_of(path)].children.discard(_name_of(path))
         self._bytes -= len(node.data)
-        if node.owner in self._sessions:
-            self._sessions[node.owner].ephemerals.discard(path)
+        if node.owner in self.sessions:
+            self.sessions[node.owner].ephemerals.discard(path)
 
     def _node(self, path: str) -> _Node:
         node = self._nodes.get(path)
@@ -365,7 +361,7 @@ class Tree:
 
     def _fire(self, key: WatchKey) -> None:
         for session in self._watchers.pop(key, ()):
-            state = self._sessions[session]
+            state = self.sessions[session]
             state.watches.discard(key)
             state.events += 1
             state.fired.pop(key, None)

@@ -20,7 +20,16 @@ from aiozk import protocol
 from aiozk.exc import ResponseError
 
 from paramserver.base.waiting import Notifier
-from paramserver.cluster.coordination.store.interface import FiredWatch, OpResult, Stat, Written
+from paramserver.cluster.coordination.store.interface import (
+    Check,
+    Create,
+    FiredWatch,
+    Op,
+    OpResult,
+    Set,
+    Stat,
+    Written,
+)
 from paramserver.cluster.coordination.store.messages import (
     AddWatch,
     AwaitEvents,
@@ -33,7 +42,6 @@ from paramserver.cluster.coordination.store.messages import (
     ListChildren,
     ListChildrenReply,
     OpenSession,
-    OpRecord,
     SessionOpened,
     SyncTree,
     Transact,
@@ -292,8 +300,8 @@ class ZooKeeperLink:
                     continue  # created concurrently
             return
 
-    async def _transact(self, ops: Sequence[OpRecord]) -> list[OpResult]:
-        if len(ops) == 1 and ops[0][0] == "create":
+    async def _transact(self, ops: Sequence[Op]) -> list[OpResult]:
+        if len(ops) == 1 and isinstance(ops[0], Create):
             return [await self._create(ops[0])]
         transaction = protocol.TransactionRequest()
         for op in ops:
@@ -308,7 +316,7 @@ class ZooKeeperLink:
                     raise self._connection.error(result.error_code, op.path, op=index)
             elif isinstance(result, protocol.CreateResponse | protocol.Create2Response):
                 # A multi returns only the path; take the zxid from the reply header.
-                owner = self._record.session if op.ephemeral else 0
+                owner = self._record.session if isinstance(op, Create) and op.ephemeral else 0
                 results.append(Written(self._own(result.path), Stat(zxid, zxid, 0, owner)))
             elif isinstance(result, protocol.SetDataResponse):
                 results.append(Written(op.path, _stat(result.stat)))
@@ -318,7 +326,7 @@ class ZooKeeperLink:
             raise ConnectionLost(f"ZooKeeper at {self._host} failed to change {paths}")
         return results
 
-    async def _create(self, op: OpRecord) -> OpResult:
+    async def _create(self, op: Create) -> OpResult:
         try:
             try:
                 payload = await self._connection.call(self._operation(op), op.path, op=0)
@@ -344,19 +352,18 @@ class ZooKeeperLink:
                 "and others can modify it: use another path or cluster.name on every peer"
             )
 
-    def _operation(self, op: OpRecord) -> Any:
-        kind, path, data, version, ephemeral, sequential = op
-        full = self._full(path)
-        match kind:
-            case "check":
-                return protocol.CheckVersionRequest(path=full, version=version)
-            case "create":
-                request = protocol.Create2Request(path=full, data=data, acl=self._acl)
-                request.set_flags(ephemeral=ephemeral, sequential=sequential)
+    def _operation(self, op: Op) -> Any:
+        full = self._full(op.path)
+        match op:
+            case Check():
+                return protocol.CheckVersionRequest(path=full, version=op.version)
+            case Create():
+                request = protocol.Create2Request(path=full, data=op.data, acl=self._acl)
+                request.set_flags(ephemeral=op.ephemeral, sequential=op.sequential)
                 return request
-            case "set":
-                return protocol.SetDataRequest(path=full, data=data, version=version)
-        return protocol.DeleteRequest(path=full, version=version)
+            case Set():
+                return protocol.SetDataRequest(path=full, data=op.data, version=op.version)
+        return protocol.DeleteRequest(path=full, version=op.version)
 
     # Watches
 

@@ -11,7 +11,7 @@ import asyncio
 import struct
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 from aiozk import protocol
@@ -82,29 +82,23 @@ class ErrorCode(Exception):
         self.code = code
 
 
+@dataclass(eq=False, repr=False)
 class ZooKeeperConnection:
     """Sends requests to ``host`` (host:port) and matches replies to them by xid.
 
     ``on_event`` is called with each watch event's payload, and ``on_end`` once on disconnection.
     """
 
-    def __init__(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        host: str,
-        record: SessionRecord,
-        *,
-        on_event: Callable[[bytes], None],
-        on_end: Callable[[], None],
-    ) -> None:
-        self.host = host
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    host: str
+    record: SessionRecord
+    _: KW_ONLY
+    on_event: Callable[[bytes], None]
+    on_end: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.close_reason: str | None = None
-        self._reader = reader
-        self._writer = writer
-        self._record = record
-        self._on_event = on_event
-        self._on_end = on_end
         self._xid = 0
         self._pending: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._special: dict[int, deque[asyncio.Future[tuple[int, bytes]]]] = {
@@ -167,15 +161,15 @@ class ZooKeeperConnection:
 
     def write(self, payload: bytes) -> None:
         """Write one frame. If the connection is closed, the next `read` raises."""
-        if not self._writer.is_closing():  # uvloop raises RuntimeError on a closed transport
-            self._writer.write(SIZE.pack(len(payload)) + payload)
+        if not self.writer.is_closing():  # uvloop raises RuntimeError on a closed transport
+            self.writer.write(SIZE.pack(len(payload)) + payload)
 
     async def read(self) -> bytes:
         """Return the next frame, or raise `EOFError` or `OSError` if the connection is closed."""
-        (size,) = SIZE.unpack(await self._reader.readexactly(SIZE.size))
+        (size,) = SIZE.unpack(await self.reader.readexactly(SIZE.size))
         if not 0 <= size <= MAX_FRAME_BYTES:
             raise EOFError(f"invalid frame size {size}")
-        return await self._reader.readexactly(size)
+        return await self.reader.readexactly(size)
 
     def start(self) -> None:
         """Start the background task that reads replies and watch events."""
@@ -195,9 +189,9 @@ class ZooKeeperConnection:
         xid, zxid, code = HEADER.unpack_from(frame)
         payload = frame[HEADER.size :]
         if zxid > 0:
-            self._record.zxid = max(self._record.zxid, zxid)
+            self.record.zxid = max(self.record.zxid, zxid)
         if xid == protocol.WATCH_XID:
-            self._on_event(payload)
+            self.on_event(payload)
             return
         waiting = self._special.get(xid)
         future = waiting.popleft() if waiting else self._pending.pop(xid)
@@ -215,7 +209,7 @@ class ZooKeeperConnection:
         if self.close_reason is not None:
             return
         self.close_reason = why
-        self._writer.close()
+        self.writer.close()
         error = ConnectionLost(f"the connection to ZooKeeper at {self.host}: {why}")
         special = [future for waiting in self._special.values() for future in waiting]
         for future in (*self._pending.values(), *special):
@@ -223,7 +217,7 @@ class ZooKeeperConnection:
                 future.set_exception(error)
                 future.exception()  # mark as retrieved: the caller may have been canceled
         self._pending.clear()
-        self._on_end()
+        self.on_end()
 
     async def close(self) -> None:
         """Close the connection and wait up to half a second for the socket to close."""
@@ -233,6 +227,6 @@ class ZooKeeperConnection:
             await asyncio.gather(self._reading, return_exceptions=True)
         try:
             async with asyncio.timeout(CLOSE_TIMEOUT):
-                await self._writer.wait_closed()
+                await self.writer.wait_closed()
         except (OSError, TimeoutError):
-            self._writer.transport.abort()  # discard unsent bytes
+            self.writer.transport.abort()  # discard unsent bytes

@@ -18,7 +18,6 @@ from paramserver.scheduler.commands.events import (
     RequestExpired,
     Tick,
 )
-from paramserver.scheduler.commands.history import LogEntry
 from paramserver.scheduler.commands.instructions import (
     Assign,
     EvictWorker,
@@ -47,6 +46,7 @@ from paramserver.scheduler.messages import (
     TrainRange,
     Work,
 )
+from paramserver.scheduler.replicated.replicated_run import LogEntry
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serialization import dumps, loads

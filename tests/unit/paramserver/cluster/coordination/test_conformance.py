@@ -17,7 +17,7 @@ from paramserver.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from tests.harness.coordination_clusters import RUNNERS, Cluster, Peer, T, run_embedded
+from tests.harness.coordination_clusters import RUNNERS, Cluster, Peer, T, put_config, run_embedded
 from tests.harness.every_backend import SLACK, on_every_backend, within
 
 # Members
@@ -419,7 +419,7 @@ async def test_write_outcome_is_resolved_after_a_lost_reply(cluster: Cluster) ->
     a.faults.loses.append("/test/1/map")
     assert await documents.compare_and_set("/test/1/map", "two", 0) == 1
     a.faults.loses.append("/test/1/config/")
-    assert await a.coordinator.records.put_config("run", {"x": 1}) == 0
+    assert await put_config(a.coordinator.records, "run", {"x": 1}) == 0
     assert not a.faults.loses
     a.faults.loses.append("/test/1/config/")
     await a.coordinator.records.delete_config("run")
@@ -458,10 +458,10 @@ async def test_run_configs_and_outcomes_round_trip(cluster: Cluster) -> None:
     noticed = asyncio.Event()
     assert await b.coordinator.records.outcomes() == {}
     b.coordinator.changes.subscribe(noticed.set)
-    assert await a.coordinator.records.put_config("r1", {"epochs": 3}) == 0
+    assert await put_config(a.coordinator.records, "r1", {"epochs": 3}) == 0
     await within(noticed.wait())
     assert await b.coordinator.records.configs() == {"r1": {"epochs": 3}}
-    assert await b.coordinator.records.put_config("r1", {"epochs": 4}) == 1
+    assert await put_config(b.coordinator.records, "r1", {"epochs": 4}) == 1
     assert await b.coordinator.records.get_config("r1") == {"epochs": 4}
     assert await b.coordinator.records.get_outcome("r1") is None
     await a.coordinator.records.put_outcome("r1", {"status": "done"})

@@ -11,8 +11,7 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Position, ReplicaRole
-from paramserver.cluster.map import ClusterMap, Member
-from paramserver.cluster.positions import positions_of
+from paramserver.cluster.map import ClusterMap, Member, positions_of
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import BadMessage, Evicted, Moved
 from paramserver.rpc.wire.codec import MAX_MESSAGE_SIZE, pack

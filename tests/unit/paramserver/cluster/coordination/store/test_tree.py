@@ -136,7 +136,7 @@ def test_a_silent_session_ends_within_a_tick_of_its_timeout(tree: Tree, heard: f
         tree.tick(step * TICK)
     assert heard + T <= step * TICK <= heard + T + TICK + 1e-9
     assert 2 * T / 3 - 1e-9 <= step * TICK - dead <= T + TICK
-    assert tree.sessions() == [B]
+    assert [*tree.sessions] == [B]
 
 
 def test_host_stall_expires_no_session(tree: Tree) -> None:
@@ -152,7 +152,7 @@ def test_host_stall_expires_no_session(tree: Tree) -> None:
 def test_stall_is_detected_by_any_call(tree: Tree) -> None:
     tree.touch(A, 1, 1000.0)
     tree.touch(B, 1, 1000.1)
-    assert tree.sessions() == [A, B]
+    assert [*tree.sessions] == [A, B]
 
 
 def test_timed_out_session_expires_before_the_next_tick(tree: Tree) -> None:
@@ -245,7 +245,7 @@ def snapshot(tree: Tree) -> object:
         path: (node.data, node.stat(), node.next_sequence, frozenset(node.children))
         for path, node in tree._nodes.items()
     }
-    owned = {one: frozenset(session.ephemerals) for one, session in tree._sessions.items()}
+    owned = {one: frozenset(session.ephemerals) for one, session in tree.sessions.items()}
     return nodes, owned, tree._bytes, tree.zxid
 
 
@@ -264,5 +264,5 @@ def test_a_multi_does_all_or_nothing(history: list[tuple[int, list[Op]]]) -> Non
         for path, node in nodes.items():
             assert all(f"{path.rstrip('/')}/{name}" in nodes for name in node.children)
         assert tree._bytes == sum(len(node.data) for node in nodes.values())
-        for one, held in tree._sessions.items():
+        for one, held in tree.sessions.items():
             assert held.ephemerals == {p for p, node in nodes.items() if node.owner == one}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from paramserver.scheduler.messages import Leave, TimeBreakdown
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.time_usage import MAX_DEPARTED, TimeUsage
+from paramserver.scheduler.statistics import MAX_DEPARTED, TimeUsage
 from tests.harness.runs import A, B, apply_event, report, spec, start_run
 
 
