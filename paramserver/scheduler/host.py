@@ -23,9 +23,9 @@ from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsupported
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Handler, HandlerResult, Request
+from paramserver.scheduler.machine.report import RunSummary
 from paramserver.scheduler.messages import WatchRun
 from paramserver.scheduler.replicated.replica import RunReplica
-from paramserver.scheduler.report import RunSummary
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.service import SchedulerService
 

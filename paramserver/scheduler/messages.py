@@ -455,8 +455,8 @@ class SnapshotAt:
     Attributes:
         step: In BSP, the state matches the weights at the start of this step. None means that it
             matches the current weights.
-        state: See `paramserver.scheduler.progress.SavedProgress`. None if `step` has not been reached;
-            use `AwaitSnapshot` to wait for it.
+        state: See `paramserver.scheduler.machine.progress.SavedProgress`. None if `step` has not been
+            reached; use `AwaitSnapshot` to wait for it.
         unavailable: There will be no state for `step`: training ended, no workers are left, or the
             step has passed.
         chain_version: Read the current weights only from primaries with at least this version.

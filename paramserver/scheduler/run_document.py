@@ -1,7 +1,7 @@
 """The status document of a run, and the typed events of the journal that it carries.
 
-`paramserver.scheduler.report.describe` builds the document. Progress output, the status page and a
-run's result are rendered from it. All values are JSON-serializable, and times are in seconds.
+`paramserver.scheduler.machine.report.describe` builds the document. Progress output, the status page
+and a run's result are rendered from it. All values are JSON-serializable, and times are in seconds.
 """
 
 from __future__ import annotations

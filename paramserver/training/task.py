@@ -30,7 +30,7 @@ from paramserver.base.spans import Span
 from paramserver.config.spec.groups import ParameterGroup
 from paramserver.config.spec.rows import Ids
 from paramserver.config.spec.run import RunSpec
-from paramserver.scheduler.evaluation import Split
+from paramserver.scheduler.work.evaluation import Split
 from paramserver_kernels.codec import CodecRunner
 
 if TYPE_CHECKING:  # slow to import, and models import this module

@@ -8,15 +8,16 @@ from typing import Any
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import Phase, RunSpec
 from paramserver.config.spec.table import TableSpec
-from paramserver.scheduler.commands.events import Event, Tick
-from paramserver.scheduler.commands.instructions import (
+from paramserver.scheduler.machine.events import Event, Tick
+from paramserver.scheduler.machine.handlers import handle
+from paramserver.scheduler.machine.instructions import (
     Assign,
     EvictWorker,
     Instruction,
     PermitPull,
     Reject,
 )
-from paramserver.scheduler.handlers import handle
+from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,
@@ -30,7 +31,6 @@ from paramserver.scheduler.messages import (
     TrainRange,
     Work,
 )
-from paramserver.scheduler.run import Run
 
 A, B = PeerId("a", 1), PeerId("b", 1)
 NUMBERS = itertools.count(1)

@@ -16,7 +16,7 @@ from paramserver.base.wording import echo
 from paramserver.checkpoint.rows import MappedRows, add_rows, dense_part
 from paramserver.config.spec.rows import Ids
 from paramserver.errors import ParamserverError
-from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
+from paramserver.scheduler.work.evaluation import EVAL_RANGE_SIZE
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.result import Result
 from paramserver_kernels.factory import open_engine

@@ -19,8 +19,8 @@ from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 from paramserver.config.spec.rates import CosineDecay
 from paramserver.config.spec.rows import Ids
-from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.scheduler.run_document import RunDocument, epoch_ends
+from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader
 
 SAMPLE_ROWS = 64

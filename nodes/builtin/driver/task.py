@@ -28,7 +28,7 @@ from paramserver.config.spec.run import EarlyStoppingSpec, RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Combine, Optimizer, parse_table_spec
 from paramserver.errors import BadCheckpoint, ConfigurationError
-from paramserver.scheduler.early_stopping import exploded
+from paramserver.scheduler.state.early_stopping import exploded
 from paramserver.training.driver.plan import Plan
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader, RunSolver
 

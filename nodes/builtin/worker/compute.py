@@ -24,7 +24,7 @@ from nodes.builtin.worker.learner import Learner
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
-from paramserver.scheduler.evaluation import Split
+from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.task import (
     FULL_BATCH,
     LocalSteps,

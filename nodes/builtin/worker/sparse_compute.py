@@ -14,7 +14,7 @@ from nodes.builtin.worker.compute import Examples, ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.config.spec.rows import Ids
-from paramserver.scheduler.evaluation import Split
+from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowReader, StepResult
 
 _Range = tuple[Split | Literal["train"], int, int, int]

@@ -17,7 +17,7 @@ from paramserver.checkpoint.rows import MappedRows
 from paramserver.config.spec.rows import Ids
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import ParamserverError, UserError
-from paramserver.scheduler.evaluation import Split
+from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,

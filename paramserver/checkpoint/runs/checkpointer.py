@@ -41,8 +41,8 @@ from paramserver.errors import (
     Unsupported,
 )
 from paramserver.rpc.pool import ConnectionPool
+from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import AwaitSnapshot, ResumeRun, SnapshotAt, TakeSnapshot
-from paramserver.scheduler.run import Run
 
 log = logging.getLogger(__name__)
 

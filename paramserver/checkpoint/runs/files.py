@@ -52,7 +52,7 @@ from paramserver.config.spec.run import MAX_ATTEMPTS, RunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.rpc.wire.registry import Count
-from paramserver.scheduler.progress import SavedProgress
+from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver_kernels.optimizer import state_count
 
 FORMAT = "paramserver-checkpoint/5"
@@ -135,7 +135,7 @@ class Checkpoint:
         spec: The run's specification.
         step: The BSP step, or the number of server updates in SSP and ASP.
         written: When it was written, in seconds since the Unix epoch.
-        run: The scheduler's state, from `paramserver.scheduler.run.Run.progress`.
+        run: The scheduler's state, from `paramserver.scheduler.machine.run.Run.progress`.
         versions: The (update count, step) of each slice, int64 [slices, 2].
         stored: Set if the weights and the optimizer state are in a cluster's storage, not here.
     """

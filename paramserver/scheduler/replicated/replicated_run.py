@@ -15,11 +15,11 @@ from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
 from paramserver.rpc.wire import registry
-from paramserver.scheduler.commands.events import Event
-from paramserver.scheduler.commands.instructions import Instruction
-from paramserver.scheduler.handlers import handle
-from paramserver.scheduler.run import Run
-from paramserver.scheduler.serialization import dumps, loads
+from paramserver.scheduler.machine.events import Event
+from paramserver.scheduler.machine.handlers import handle
+from paramserver.scheduler.machine.instructions import Instruction
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.state.serialization import dumps, loads
 
 VERSION = 2
 """Format version of commands. Increase it when an existing event changes its meaning."""

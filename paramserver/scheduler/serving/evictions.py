@@ -13,7 +13,7 @@ from paramserver.base.timing import EVICTION_TIMEOUT_FRACTION
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import ParamserverError
 from paramserver.rpc.pool import ConnectionPool
-from paramserver.scheduler.commands.events import EvictionConfirmed
+from paramserver.scheduler.machine.events import EvictionConfirmed
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.shard.messages import Evict, SliceRef
 

@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.scheduler.commands.instructions import Answer
+from paramserver.scheduler.machine.instructions import Answer
 
 A = TypeVar("A")
 

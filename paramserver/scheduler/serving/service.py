@@ -35,7 +35,7 @@ from paramserver.rpc.requests import (
     collect_handlers,
     handles,
 )
-from paramserver.scheduler.commands.events import (
+from paramserver.scheduler.machine.events import (
     ControlRequest,
     Disconnected,
     EvalStatsReceived,
@@ -46,7 +46,7 @@ from paramserver.scheduler.commands.events import (
     Tick,
     WorkerRequest,
 )
-from paramserver.scheduler.commands.instructions import (
+from paramserver.scheduler.machine.instructions import (
     Assign,
     EvictWorker,
     Instruction,
@@ -56,6 +56,8 @@ from paramserver.scheduler.commands.instructions import (
     SnapshotDue,
     StatusChanged,
 )
+from paramserver.scheduler.machine.report import build_directive, describe
+from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,
@@ -75,8 +77,6 @@ from paramserver.scheduler.messages import (
     Work,
 )
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.scheduler.report import build_directive, describe
-from paramserver.scheduler.run import Run
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.evictions import Evictions
 from paramserver.scheduler.serving.long_poll import LongPolls, Reply

@@ -30,9 +30,9 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.scheduler.advice import microbatches_setting
-from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
 from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
 from paramserver.scheduler.run_document import RunDocument, epoch_ends
+from paramserver.scheduler.work.evaluation import EVAL_RANGE_SIZE
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import BEST_FILE

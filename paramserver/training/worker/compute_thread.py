@@ -16,7 +16,7 @@ from paramserver.client.table import TableClient
 from paramserver.config.spec.rows import Rows
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
-from paramserver.scheduler.evaluation import Split
+from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.task import (
     FULL_BATCH,
     CheckedCompute,

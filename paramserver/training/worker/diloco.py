@@ -27,7 +27,7 @@ from paramserver.client.results import PulledTable
 from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
 from paramserver.errors import NonFinite
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
-from paramserver.scheduler.ranges import MAX_RESERVED
+from paramserver.scheduler.work.ranges import MAX_RESERVED
 from paramserver.shard.compression.slices import Encoded
 from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult

@@ -12,7 +12,6 @@ from paramserver.base.timing import LEAVE_TIMEOUT
 from paramserver.base.waiting import Backoff, precise_clock, root_cause
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import Evicted, NonFinite, ParamserverError, ShardFull, TryAgain
-from paramserver.scheduler.evaluation import Split
 from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,
@@ -22,6 +21,7 @@ from paramserver.scheduler.messages import (
     StepPlan,
     TrainRange,
 )
+from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer

@@ -13,8 +13,9 @@ from collections import Counter, deque
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import MAX_EPOCHS, RunSpec
 from paramserver.config.spec.table import TableSpec
-from paramserver.scheduler.commands.instructions import Assign
-from paramserver.scheduler.handlers import handle
+from paramserver.scheduler.machine.handlers import handle
+from paramserver.scheduler.machine.instructions import Assign
+from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
     InitWeights,
     MicrobatchDone,
@@ -28,7 +29,6 @@ from paramserver.scheduler.messages import (
     VersionStaleness,
     Work,
 )
-from paramserver.scheduler.run import Run
 from scripts.benchmarks.harness.comparison import Budget, Contender, compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared

@@ -13,7 +13,7 @@ from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.options import LocalTraining
 from paramserver.base.spans import Span
 from paramserver.config.spec.table import optimizer_spec
-from paramserver.scheduler.run import Run
+from paramserver.scheduler.machine.run import Run
 from paramserver.training.task import LocalSteps
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train

@@ -14,9 +14,9 @@ from paramserver.cluster.map import Block, ClusterMap, Member, RunEntry, TableEn
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
+from paramserver.scheduler.machine.report import describe
+from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import CheckpointRequested, RequestCheckpoint, RunStatus
-from paramserver.scheduler.report import describe
-from paramserver.scheduler.run import Run
 from tests.harness.runs import spec
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 

@@ -30,8 +30,8 @@ from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver.scheduler.progress import SavedProgress
-from paramserver.scheduler.run import Run
+from paramserver.scheduler.machine.progress import SavedProgress
+from paramserver.scheduler.machine.run import Run
 from tests.harness.process import ROOT
 
 SIZE = 5000

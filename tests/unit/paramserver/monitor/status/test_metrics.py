@@ -23,10 +23,10 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status import metrics
 from paramserver.monitor.status.document import describe_cluster
 from paramserver.monitor.status.metrics import StatusCollector
-from paramserver.scheduler.handlers import handle
+from paramserver.scheduler.machine.handlers import handle
+from paramserver.scheduler.machine.report import describe
+from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import Report, StepProgress
-from paramserver.scheduler.report import describe
-from paramserver.scheduler.run import Run
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 

@@ -99,7 +99,7 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
         kind: known
         for kind, known in registry._KINDS.items()
         if known.cls.__module__.startswith("paramserver.")
-        and known.cls.__module__ != "paramserver.scheduler.commands.events"
+        and known.cls.__module__ != "paramserver.scheduler.machine.events"
         and kind >= TRANSPORT_KINDS
     }
     answers = {FAILURE}

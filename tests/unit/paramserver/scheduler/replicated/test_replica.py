@@ -20,7 +20,7 @@ from paramserver.rpc.inprocess import LoopbackChannel
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.wire.codec import MAX_MESSAGE_SIZE
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.scheduler.commands.events import EvalStatsReceived, Tick
+from paramserver.scheduler.machine.events import EvalStatsReceived, Tick
 from paramserver.scheduler.messages import RequestCheckpoint
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.shard.replication.messages import ReplicateCommands

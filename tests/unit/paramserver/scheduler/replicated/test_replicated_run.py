@@ -7,8 +7,8 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.errors import BadMessage, Moved
-from paramserver.scheduler.commands.events import Event, Tick
-from paramserver.scheduler.commands.instructions import Assign, Instruction
+from paramserver.scheduler.machine.events import Event, Tick
+from paramserver.scheduler.machine.instructions import Assign, Instruction
 from paramserver.scheduler.messages import StepPlan, Work
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from tests.harness.runs import A, B, report, spec, waits_at

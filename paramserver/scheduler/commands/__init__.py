@@ -1,1 +1,0 @@
-"""Inputs and outputs of the run's state machine: events, instructions and log entries."""

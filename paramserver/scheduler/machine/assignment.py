@@ -1,0 +1,213 @@
+"""Task assignment and straggler mitigation.
+
+A worker can send heartbeats yet make no progress, for example because a shard is unreachable from
+it or its device hangs. If another worker is idle meanwhile, the first worker is reported as a
+straggler and its task is reassigned. In BSP and in evaluation both workers may run the task, and
+the first result wins. In SSP and ASP the straggler is evicted, because its minibatches may be
+pushed again only after the shards have fenced it off. A BSP worker without microbatches is
+calibrated now and then, so that it gets work once it is fast enough.
+
+A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
+longest recent task of any worker, and at least the run's timeout. A worker that keeps no other
+worker waiting, such as the only worker, is never a straggler. Nor is a slow link a fault: while
+heartbeats report that a transfer makes progress, the task timeout starts over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import STRAGGLER_FACTOR
+from paramserver.config.spec.run import Phase
+from paramserver.scheduler.machine.instructions import Assign, PermitPull
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.messages import Calibrate, Finished, InitWeights, StepProgress, Work
+from paramserver.scheduler.run_document import WorkerEventKind
+from paramserver.scheduler.state.records import Worker
+
+MIN_CALIBRATION_INTERVAL, MAX_CALIBRATION_INTERVAL = 1.0, 60.0
+"""Seconds between the calibrations of a worker that is left out; the interval doubles."""
+
+
+def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
+    """Assign a task to each of the `idle` workers for which one is available."""
+    for peer in idle:
+        worker = run.workers.active[peer]
+        if (task := _next_task(run, worker, now)) is None:
+            worker.assigned_at = None
+            continue
+        del run.idle[peer]
+        if worker.assigned_at is None:
+            worker.assigned_at = worker.stepped_at = now
+        run.instructions.append(Assign(peer, task))
+
+
+def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
+    """Allow an SSP worker to pull for `step`, and record the staleness of that pull."""
+    worker, bound = run.workers.active.get(peer), run.ranges.bound
+    if worker is not None and worker.assigned_at is None and peer not in run.idle:
+        worker.assigned_at = now
+    min_step = step if bound.min_step is None else bound.min_step
+    run.statistics.staleness.add(max(step - min_step, 0))
+    run.instructions.append(PermitPull(peer, min_step, bound.chain_version))
+
+
+def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None:
+    """Update a worker's speed estimates after it reported results covering `pushes` pushes.
+
+    A straggler that finished within the task timeout becomes a regular worker again.
+    """
+    if worker.assigned_at is not None:
+        elapsed = now - worker.assigned_at
+        if worker.straggling is not None and elapsed <= _task_timeout(run):
+            worker.straggling = None
+        run.workers.task_seconds[worker.id.name], worker.assigned_at = elapsed, now
+        if pushes:
+            worker.push_seconds = elapsed / pushes
+
+
+def record_progress(
+    run: Run, worker: Worker, progress: StepProgress, now: float, *, computed: bool
+) -> None:
+    """Record a BSP worker's position, and reassign its microbatches if it holds up the step.
+
+    Args:
+        run: The run.
+        worker: The worker.
+        progress: Its position.
+        now: Current time in seconds.
+        computed: Whether it has finished a microbatch since its last report.
+    """
+    failing = worker.transient_error is not None
+    if computed and not failing:
+        record_completion(run, worker, 0, now)
+    if progress.step > worker.step and not failing:
+        worker.stepped_at, worker.calibrations, worker.calibrate_at = now, 0, now
+    worker.step, worker.plan_done = progress.step, progress.plan
+    if failing:
+        worker.assigned_at = worker.stepped_at
+    elif progress.remaining is None:
+        worker.assigned_at = None  # it waits for other workers, or its request will time out
+    else:
+        if worker.assigned_at is None:
+            worker.assigned_at = now
+        if run.step.should_take_over(worker, progress.remaining, run.workers):
+            run.step.reclaim(worker, run.workers)
+            run.needs_scheduling = True
+
+
+def postpone_calibration(worker: Worker, now: float) -> None:
+    """Start the interval until a worker's next calibration."""
+    interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations - 1, 30)
+    worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
+
+
+def reassign(run: Run, now: float) -> dict[PeerId, str]:
+    """Reassign overdue tasks if any worker is waiting; return the new stragglers with reasons."""
+    if run.in_bsp and run.idle:
+        run.needs_scheduling = True  # a calibration may be due
+    workers = [worker for worker in run.workers.active.values() if worker.straggling is None]
+    waiting = (w for w in workers if w.assigned_at is None and not run.workers.is_disabled(w))
+    if run.finished or not any(waiting):
+        return {}
+    timeout, reasons = _task_timeout(run), {}
+    for worker in workers:
+        elapsed = now - worker.assigned_at if worker.assigned_at is not None else 0.0
+        error = worker.transient_error
+        if error is None and worker.transferred_at is not None:
+            elapsed = min(elapsed, now - worker.transferred_at)
+        if elapsed > (timeout if error is None else run.spec.timeout):
+            reasons[worker.id] = f"no progress for {elapsed:.1f} s{f': {error}' if error else ''}"
+            # The worker may just be slow: allow more time next time, so it eventually finishes.
+            run.workers.task_seconds[worker.id.name] = elapsed
+            _mark_straggler(run, worker, reasons[worker.id], now)
+    return reasons
+
+
+def stragglers(run: Run, now: float) -> dict[str, str]:
+    """Return the reason why each stalled worker makes no progress, by worker name.
+
+    This includes workers that have kept failing for longer than the run's timeout.
+    """
+    return {
+        peer.name: worker.straggling or worker.transient_error or ""
+        for peer, worker in run.workers.active.items()
+        if worker.straggling is not None
+        or (
+            worker.transient_error is not None
+            and worker.assigned_at is not None
+            and now - worker.assigned_at > run.spec.timeout
+        )
+    }
+
+
+def record_stragglers(run: Run, now: float) -> None:
+    """Log each worker that started or stopped straggling since the last tick in the journal."""
+    reasons = stragglers(run, now)
+    for peer, worker in run.workers.active.items():
+        if worker.reported_straggling != (straggling := peer.name in reasons):
+            worker.reported_straggling = straggling
+            kind: WorkerEventKind = "straggling" if straggling else "recovered"
+            run.journal.record_worker(kind, peer.name, now, reasons.get(peer.name))
+            run.revision += 1
+
+
+def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
+    workers = run.workers
+    if run.phase is Phase.TRAIN:
+        if run.in_bsp:
+            return _next_bsp_task(run, worker, now)
+        worker.straggling = None  # no other worker duplicates its task now, so start afresh
+        stopping = run.stopped_because is not None or workers.is_disabled(worker)
+        count = workers.enabled_count
+        return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
+    if run.finished:
+        return Finished(run.status, run.error)
+    if run.phase is Phase.SOLVE or not workers.is_eligible(worker):
+        return None
+    if run.phase is not Phase.INITIALIZE:
+        return run.evaluations.task_for(worker, run.final_step, run.ranges)
+    # One worker initializes the weights, unless the driver restores them.
+    if run.spec.resumed or run.initializer not in (None, worker.id):
+        return None
+    run.initializer = worker.id
+    return InitWeights(run.spec.seed)
+
+
+def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
+    """Return a worker's plan if it has not completed it, or a calibration if it is left out."""
+    if run.step.has_work(worker.id):
+        return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None
+    if now < worker.calibrate_at or not run.step.assignments or run.workers.is_disabled(worker):
+        return None
+    worker.calibrations += 1
+    postpone_calibration(worker, now)  # in case this one fails
+    # Not the window's own first step, which may be the short one at the end of an epoch.
+    window = run.step.assignments[-1].window
+    return Calibrate(window._replace(start=0, stop=min(window.stride, run.spec.examples)))
+
+
+def _task_timeout(run: Run) -> float:
+    """Return the seconds that a task may take before its worker counts as a straggler."""
+    seconds = run.workers.task_seconds
+    slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
+    return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
+
+
+def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
+    if run.phase is Phase.TRAIN and not run.in_bsp:
+        run.evict(worker.id, reason, now)
+        return
+    worker.straggling = reason
+    if run.initializer == worker.id:
+        run.initializer = None
+    reclaim(run, worker)
+
+
+def reclaim(run: Run, worker: Worker) -> None:
+    """Give a worker's microbatches and evaluation range to the others; the first result wins."""
+    run.step.reclaim(worker, run.workers)
+    if worker.assignment is not None and worker.assignment.evaluate:
+        run.evaluations.requeue(worker.assignment)
+    run.reschedule()

@@ -1,0 +1,355 @@
+"""Event handlers: apply each event to a `Run` and collect the resulting instructions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import assert_never
+
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import Phase
+from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
+from paramserver.scheduler.machine import assignment, controls
+from paramserver.scheduler.machine.events import (
+    Disconnected,
+    EvalStatsReceived,
+    Event,
+    EvictionConfirmed,
+    RequestExpired,
+    Stalled,
+    Suspected,
+    Tick,
+)
+from paramserver.scheduler.machine.instructions import (
+    Answer,
+    Instruction,
+    Reject,
+    Respond,
+    SnapshotDue,
+    StatusChanged,
+)
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.messages import (
+    Ack,
+    BestModelSaved,
+    CheckpointDone,
+    CheckpointRequested,
+    Heartbeat,
+    Leave,
+    Report,
+    RequestCheckpoint,
+    RequestPull,
+    ResumeRun,
+    SetBatchSize,
+    SetLearningRate,
+    SetWorkerEnabled,
+    SnapshotAt,
+    SolverStepDone,
+    StepProgress,
+    StopRun,
+    SyncProgress,
+    SyncState,
+    TakeSnapshot,
+)
+from paramserver.scheduler.state.records import MetricSums, Worker
+from paramserver.scheduler.state.workers import GRACEFUL_EXIT
+
+
+def handle(run: Run, event: Event, now: float) -> list[Instruction]:
+    """Apply one event to a run. This is deterministic and performs no I/O.
+
+    Args:
+        run: The state, which is modified in place.
+        event: A request from a peer or an observation of the scheduler.
+        now: Monotonic time in seconds.
+
+    Returns:
+        The instructions to execute, in order. A rejected event yields a `Reject` instruction.
+    """
+    run.commands += 1
+    run.time = now
+    revision = run.revision
+    try:
+        reply = _dispatch(run, event, now)
+        if reply is not None:
+            run.instructions.append(Respond(reply))
+    except ParamserverError as error:
+        run.instructions.append(Reject(error))
+    if run.needs_scheduling:
+        run.needs_scheduling = False
+        assignment.assign_tasks(run, tuple(run.idle), now)
+        if run.snapshot_step is not None and run.halted:
+            run.instructions.append(SnapshotDue())
+    for peer, step in run.ranges.bound.release():
+        assignment.permit_pull(run, peer, step, now)
+    if run.revision != revision:
+        run.instructions.append(StatusChanged())
+    instructions, run.instructions = run.instructions, []
+    return instructions
+
+
+def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
+    """Call the handler of an event; return the reply, or None if there is no specific reply.
+
+    Raises:
+        ParamserverError: The event is rejected.
+    """
+    match event:
+        case Report():
+            return _report(run, event, now)
+        case RequestPull():
+            _request_pull(run, PeerId(event.worker, event.incarnation), event.step, now)
+        case Heartbeat(preparing=str(activity)):
+            run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
+        case Heartbeat():
+            run.workers.record_heartbeat(peer := PeerId(event.worker, event.incarnation), now)
+            if event.transferring and peer in run.workers.active:
+                run.workers.active[peer].transferred_at = now
+        case Tick():
+            if event.starved:
+                run.workers.empty_since = now
+            _tick(run, now)
+        case RequestExpired():
+            peer = PeerId(event.worker, event.incarnation)
+            if event.pulls:
+                run.ranges.bound.waiting.pop(peer, None)
+            else:
+                run.idle.pop(peer, None)
+        case Disconnected():
+            run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
+        case Suspected():
+            run.workers.suspect(PeerId(event.worker, event.incarnation))
+        case Leave():
+            run.evict(PeerId(event.worker, event.incarnation), GRACEFUL_EXIT, now)
+        case EvictionConfirmed():
+            run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
+        case EvalStatsReceived():
+            run.evaluations.incoming_stats = event.assignment, event.stats
+        case BestModelSaved(in_progress=True):
+            run.evaluations.pending_since = now
+        case BestModelSaved():
+            run.best_model_saved(event.pass_id, now)
+        case SolverStepDone():
+            run.solver_step_done(
+                event.step, now, next_minibatch=event.next_minibatch, last=event.finished
+            )
+        case StopRun():
+            run.stop(event.reason, now)
+        case Stalled():
+            run.statistics.count_stall(event.seconds)
+        case TakeSnapshot():
+            return _take_snapshot(run, event, now)
+        case ResumeRun():
+            if run.phase is Phase.INITIALIZE:
+                run.restore(event.state, event.updates, now)
+        case RequestCheckpoint():
+            run.revision += 1
+            return CheckpointRequested(run.checkpoints.request())
+        case CheckpointDone():
+            run.revision += 1
+            run.checkpoints.record(event.number, event.directory, event.error)
+            run.journal.record_checkpoint(event.directory, event.error, now)
+        case SetBatchSize():
+            controls.set_batch_size(run, event.batch_size, now)
+        case SetLearningRate():
+            controls.set_learning_rate(run, event.learning_rate, now)
+        case SetWorkerEnabled():
+            change = controls.enable_worker if event.enabled else controls.disable_worker
+            change(run, event.name, now)
+        case _:
+            assert_never(event)
+    return None
+
+
+def _tick(run: Run, now: float) -> None:
+    """Check all timeouts: evict dead workers, reassign stragglers' tasks, fail an empty run."""
+    if run.finished:
+        return
+    evaluations = run.evaluations
+    if evaluations.pending_best is not None and now - evaluations.pending_since > run.spec.timeout:
+        run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
+    for peer, reason in run.workers.timed_out(now):
+        run.evict(peer, reason, now)
+    if (error := run.workers.no_workers_error(now)) is not None:
+        run.fail(error, TryAgain.exit_code, now)
+    assignment.reassign(run, now)
+    assignment.record_stragglers(run, now)
+
+
+# Workers
+
+
+def _report(run: Run, report: Report, now: float) -> Answer | None:
+    """Record a worker's report and queue its request for work. An unknown worker joins the run.
+
+    Raises:
+        Evicted: This incarnation was evicted, or its dataset differs from the run's.
+    """
+    peer = PeerId(report.worker, report.incarnation)
+    workers = run.workers
+    worker = workers.active.get(peer)
+    if worker is None:
+        workers.raise_if_evicted(peer)
+        worker = _join(run, peer, report, now)
+    worker.mark_alive(now)
+    if report.number > worker.last_report:
+        worker.last_report = report.number
+        _record(run, worker, report, now)
+    if report.sync is not None:
+        return _sync_state(run, worker, report.sync, now)
+    if report.reserve and run.stopped_because is None and not workers.is_disabled(worker):
+        reserved = run.ranges.reserve(worker, run.stride, workers.enabled_count, run.statistics)
+        if reserved is not None:
+            return reserved
+    if not report.wants_work:
+        if report.progress is not None and run.finished:  # its push may wait for a banned worker
+            return replace(run.step.plan_for(worker, workers), windows=[])
+        if report.progress is not None and report.progress.plan != worker.plan:
+            return run.step.plan_for(worker, workers)
+        return Ack(revoked=bool(report.ranges) and worker.assignment is None)
+    workers.raise_if_evicted(peer)
+    run.idle[peer] = None
+    if run.phase is Phase.TRAIN and not all(item.ranges for item in run.step.assignments):
+        run.step.cover(workers)  # the open steps had no worker left
+        run.needs_scheduling = True
+    if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
+        assignment.assign_tasks(run, (peer,), now)
+    return None
+
+
+def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
+    """Record a DiLoCo worker's position, and give it the assignments that it asks for."""
+    run.workers.raise_if_evicted(worker.id)
+    if progress.trained not in (0, worker.trained):  # heartbeats tell if it waits for a round
+        assignment.record_completion(run, worker, 0, now)
+    worker.trained = progress.trained
+    ranges = run.ranges
+    ranges.due = max(ranges.due, progress.sync)
+    stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
+    count = max(run.workers.enabled_count, 1)
+    new, drained = ranges.extend(
+        worker, progress, run.stride, count, run.statistics, stopping=stopping
+    )
+    rate = run.statistics.fixed_rate
+    return SyncState(ranges.due, len(ranges.bound.steps), new, drained, run.stride, rate)
+
+
+def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
+    """Add a worker to the run, evicting its previous incarnation if that is still active.
+
+    Raises:
+        Evicted: The worker's dataset differs from the run's.
+    """
+    if (other := run.workers.previous_incarnation(peer)) is not None:
+        run.evict(other, f"replaced by the later incarnation {peer}", now, ban=True)
+    run.revision += 1
+    if report.kind:
+        run.kinds.add(report.kind)
+    step = run.step.number if run.in_bsp else run.ranges.bound.floor
+    worker = Worker(peer, report.device, report.kind, now, now, run.seconds(now), step)
+    run.workers.add(worker)
+    if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
+        reason = (
+            f"its data differs from the run's (fingerprint {report.data}, expected "
+            f"{run.spec.data_fingerprint}): give every worker the same data"
+        )
+        _evict_failed(run, peer, reason, now)
+        run.workers.raise_if_evicted(peer)
+    return worker
+
+
+def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
+    """Apply the results and errors in a report that is not a duplicate."""
+    calibrated = report.speed is not None and report.progress is None
+    pushed = report.ranges and run.spec.diloco is None  # else they were trained long ago
+    if report.initialized or calibrated or pushed or report.evaluated:
+        range_pushes = sum(-(-examples // run.stride) for _, _, examples, *_ in report.ranges)
+        assignment.record_completion(run, worker, range_pushes, now)
+    if calibrated:
+        assignment.postpone_calibration(worker, now)
+    worker.transient_error = report.transient_error
+    run.statistics.count_report(report.pushes, report.versions, report.repeated)
+    run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
+    worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number
+    if report.initialized:
+        run.start_training(now)
+    # A worker that lost its microbatches still reports a median from before it slowed down.
+    if calibrated or worker.speed is not None or run.step.has_work(worker.id):
+        worker.speed = report.speed or worker.speed
+    if calibrated and run.step.admit(worker, run.workers):
+        run.needs_scheduling = True
+    if report.progress is not None and run.in_bsp:
+        _record_steps(run, worker, report, report.progress, now)
+    if report.ranges:
+        run.ranges.bound.chain_version = max(run.ranges.bound.chain_version, report.chain_version)
+    for number, position, examples, sums, weight, rate in report.ranges:
+        if rate is not None:
+            run.statistics.reported_rate = rate
+        run.range_done(worker, number, position, MetricSums(examples, sums, weight), now)
+    for number, examples, sums, weight in report.evaluated:
+        run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
+    if report.non_finite_error is not None:
+        error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
+        run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
+        if error is not None:
+            run.fail(error, ParamserverError.exit_code, now)
+    if report.full_shard is not None:
+        run.fail(report.full_shard, ShardFull.exit_code, now)
+    if report.fatal_error is not None:
+        _evict_failed(run, worker.id, report.fatal_error, now)
+
+
+def _record_steps(
+    run: Run, worker: Worker, report: Report, progress: StepProgress, now: float
+) -> None:
+    """Apply a BSP worker's metrics and position."""
+    for step, microbatch, examples, sums, weight, rate in report.microbatches:
+        run.step.record(worker, step, microbatch, MetricSums(examples, sums, weight), rate)
+    run.step.record_committed(progress.committed)
+    assignment.record_progress(run, worker, progress, now, computed=bool(report.microbatches))
+    run.advance_steps(now, worker)
+
+
+def _evict_failed(run: Run, peer: PeerId, reason: str, now: float) -> None:
+    """Evict a worker after a fatal error, and fail the run if no worker can work on it."""
+    run.evict(peer, reason, now, ban=True)
+    if (error := run.workers.record_fatal_error(peer, reason)) is not None:
+        run.fail(error, UserError.exit_code, now)
+
+
+def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
+    """Permit an SSP pull for `step`, or block it until it is within the staleness bound.
+
+    Raises:
+        Evicted: This incarnation was evicted.
+    """
+    run.workers.record_heartbeat(peer, now)
+    if run.ranges.bound.admits(step):
+        assignment.permit_pull(run, peer, step, now)
+        return
+    run.ranges.bound.waiting[peer] = step
+    worker = run.workers.active.get(peer)
+    if worker is not None and step <= worker.step:  # otherwise it is a prefetch, not a wait
+        worker.assigned_at = None
+
+
+# The driver and operators
+
+
+def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
+    """Return the run's checkpoint state, or in BSP the future step at which it will be saved.
+
+    Raises:
+        NotReady: Training has not started.
+        BadMessage: A step that is said to be committed was never assigned.
+    """
+    if run.phase is Phase.INITIALIZE:
+        raise NotReady(f"run {run.spec.name} has not started training")
+    if run.in_bsp and not run.halted:
+        return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
+    run.step.record_committed(request.committed or 0)
+    while run.step.number < (request.committed or 0):
+        run.close_step(now)
+    state = run.progress(now)
+    return SnapshotAt(
+        step=run.final_step, state=state, chain_version=run.ranges.bound.chain_version
+    )

@@ -1,0 +1,134 @@
+"""Read-only views of a run: its status document and the driver's directive."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import cast
+
+from pydantic import BaseModel
+
+from paramserver.config.spec.run import Phase
+from paramserver.scheduler.machine.assignment import stragglers
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.messages import BestWeights, Directive
+from paramserver.scheduler.run_document import (
+    CheckpointDocument,
+    JournalEvent,
+    RunDocument,
+)
+from paramserver.scheduler.state.workers import GRACEFUL_EXIT
+
+
+class RunSummary(BaseModel):
+    """The validated subset of a run's status that other peers read from its scheduler."""
+
+    run: str
+    attempt: int
+    phase: str
+    status: str
+    error: str | None
+    stopped_because: str | None
+    epochs: int
+    total_epochs: int
+    loss: float | None
+    events: list[JournalEvent]
+    workers: dict[str, object]
+
+
+def build_directive(run: Run, now: float) -> Directive:
+    """Return the actions that the run currently needs from its driver, with the run's status."""
+    pass_id, last = run.evaluations.pending_best, run.early_stopping.history.last
+    saved, requested = run.checkpoints.number, run.checkpoints.requested
+    return Directive(
+        revision=run.revision,
+        attempt=run.spec.attempt,
+        initializing=run.phase is Phase.INITIALIZE,
+        save_best=BestWeights(pass_id, run.final_step, last) if pass_id and last else None,
+        checkpoint=max(requested, saved + 1) if run.phase is Phase.TRAIN else None,
+        checkpoint_requested=requested > saved,
+        finished=run.finished,
+        state=describe(run, now),
+    )
+
+
+def _phase(run: Run) -> Phase:
+    """Return the user-visible phase: the solver's brief updates between passes count as training."""
+    return Phase.TRAIN if run.phase is Phase.SOLVE else run.phase
+
+
+def describe(run: Run, now: float) -> RunDocument:
+    """Return the run's status as of time `now`, for progress output, the status page and results."""
+    statistics, layer = run.statistics, run.statistics.pretrained
+    seconds = run.seconds(now)
+    training = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
+    active = {peer.name for peer in run.workers.active}
+    evicted = {p.name: reason for p, reason in run.workers.evicted.items() if p.name not in active}
+    return {
+        "run": run.spec.name,
+        "attempt": run.spec.attempt,
+        "phase": _phase(run).value,
+        "status": run.status,
+        "error": run.error,
+        "exit_code": run.exit_code,
+        "consistency": run.spec.table.consistency,
+        "epochs": statistics.epochs_done,
+        "total_epochs": statistics.total_epochs,
+        "pretraining": layer.name if layer is not None else None,
+        "step": run.step.number,
+        "final_step": run.final_step,
+        "steps": statistics.steps,
+        "examples": statistics.examples,
+        "total_examples": statistics.total_examples,
+        "examples_per_epoch": run.spec.examples,
+        "repeated_examples": statistics.repeated_examples,
+        "learning_rate": statistics.learning_rate,
+        "elapsed": now - run.journal.started,
+        "seconds": seconds,
+        "longest_pause": statistics.longest_pause,
+        "time_breakdown": statistics.time_usage.dump(),
+        "samples_per_second": _ratio(statistics.examples, seconds),
+        "loss": statistics.loss,
+        "metrics": (statistics.recent if training else statistics.last_epoch).means(),
+        "test_metrics": statistics.test.means(),
+        "staleness": {
+            "mean": statistics.staleness.mean,
+            "max": statistics.staleness.max,
+            "versions_mean": _ratio(*statistics.versions),
+            "steps": statistics.staleness.dump(),
+        },
+        "pushes": dict(zip(("applied", "duplicate", "rejected"), statistics.pushes, strict=True)),
+        "validation": {
+            "last": run.early_stopping.history.last,
+            "best": run.early_stopping.history.best,
+        },
+        "stopped_because": run.stopped_because,
+        "waits_for": None if run.finished else run.workers.waits_for(now),
+        "curves": {
+            "training": statistics.training.dump(),
+            "validation": statistics.validation.dump(),
+        },
+        "events": run.journal.dump(),
+        "batch_size": run.batch_size,
+        "microbatches": run.step.microbatches,
+        "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
+        "workers": {
+            peer.name: {
+                "incarnation": peer.incarnation,
+                "device": worker.device,
+                "kind": worker.device_kind,
+                "step": worker.step,
+                "examples": worker.examples,
+                "samples_per_second": _ratio(worker.examples, seconds - worker.seconds_at_join),
+                "seconds_since_contact": now - worker.last_seen,
+            }
+            for peer, worker in run.workers.active.items()
+        },
+        "stragglers": stragglers(run, now),
+        "evicted": evicted,
+        "left": [name for name, reason in evicted.items() if reason == GRACEFUL_EXIT],
+        "disabled": sorted(run.workers.disabled),
+    }
+
+
+def _ratio(numerator: int, denominator: float) -> float:
+    return numerator / denominator if denominator > 0 else 0.0

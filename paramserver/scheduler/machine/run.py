@@ -1,0 +1,574 @@
+"""The state of a training run and its phase transitions.
+
+`paramserver.scheduler.machine.handlers` applies events to this state, and
+`paramserver.scheduler.machine.assignment` chooses each worker's next task. A lost worker's
+microbatches are reassigned; pushes are identified by (step, microbatch), so duplicates are harmless.
+
+The scheduler never reads a clock: callers pass monotonic time in seconds as `now`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Annotated, Any
+
+from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
+
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import Phase, RunSpec
+from paramserver.config.spec.table import MAX_TABLE_MICROBATCHES
+from paramserver.errors import ParamserverError, UserError
+from paramserver.scheduler.advice import learning_rate_setting
+from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue
+from paramserver.scheduler.machine.progress import FORMAT, SavedProgress
+from paramserver.scheduler.messages import SnapshotAt
+from paramserver.scheduler.state.early_stopping import EarlyStopping, divergence
+from paramserver.scheduler.state.journal import Journal
+from paramserver.scheduler.state.records import Checkpoints, MetricSums, Worker
+from paramserver.scheduler.state.serialization import Peer, Spec
+from paramserver.scheduler.state.statistics import Statistics, Totals
+from paramserver.scheduler.state.workers import GRACEFUL_EXIT, Workers
+from paramserver.scheduler.work.evaluation import Evaluations, Split
+from paramserver.scheduler.work.ranges import RangeAssigner
+from paramserver.scheduler.work.staleness import StalenessBound
+from paramserver.scheduler.work.step import BspSteps
+
+_CONFIG = ConfigDict(
+    extra="forbid", ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
+)
+
+
+@with_config(_CONFIG)
+@dataclass(init=False)
+class Run:
+    """The complete state of one training run, as a deterministic state machine without I/O.
+
+    A joining replica receives all of it as a snapshot; a checkpoint stores only `progress`.
+
+    Attributes:
+        spec: The run's spec.
+        batch_size: Current minibatch size, which an operator can change.
+        kinds: Kinds of device that have worked on the run, over all attempts.
+        workers: Membership and failure detection.
+        statistics: Counters, metrics and training time.
+        step: Training progress in BSP.
+        ranges: Training progress in SSP and ASP.
+        evaluations: Validation and test passes.
+        early_stopping: Validation history and stopping criteria.
+        checkpoints: Latest requested and latest written checkpoint.
+        idle: Workers that wait for a task, in request order.
+        instructions: Output of the event being handled; not serialized.
+        phase: Current phase.
+        status: "running", "done", "stopped" or "failed".
+        error: Why the run failed.
+        exit_code: Exit code for the driver.
+        revision: Incremented on every user-visible change.
+        commands: Number of events handled.
+        time: Time of the last event.
+        initializer: The worker that creates the initial weights.
+        needs_scheduling: Whether a task may have become available for an idle worker.
+        solver_ended: Whether the solver has converged or used up its passes.
+        stop_reason: Why the user stopped the run.
+        snapshot_step: BSP step at whose start `snapshot` is to be taken.
+        snapshot: The `progress` saved for the last checkpoint request in BSP.
+    """
+
+    spec: Spec
+    batch_size: int
+    kinds: set[str]
+    workers: Workers
+    statistics: Statistics
+    step: BspSteps
+    ranges: RangeAssigner
+    evaluations: Evaluations
+    early_stopping: EarlyStopping
+    checkpoints: Checkpoints
+    idle: dict[Peer, None]
+    instructions: Annotated[
+        list[Instruction], PlainValidator(lambda _: []), PlainSerializer(lambda _: None)
+    ]
+    phase: Phase = Phase.INITIALIZE
+    status: str = "running"
+    error: str | None = None
+    exit_code: int = 0
+    revision: int = 0
+    commands: int = 0
+    time: float = 0.0
+    initializer: Peer | None = None
+    needs_scheduling: bool = False
+    solver_ended: bool = False
+    stop_reason: str | None = None
+    snapshot_step: int | None = None
+    snapshot: dict[str, Any] | None = None
+
+    def __init__(self, spec: RunSpec, now: float) -> None:
+        self.spec, self.batch_size = spec, spec.batch_size
+        self.kinds, self.idle, self.instructions = set(), {}, []
+        self.workers = Workers(spec, Journal(now), now)
+        self.statistics = Statistics(spec=spec, last_step_at=now)
+        self.step = BspSteps(spec, spec.table.microbatches)
+        self.ranges = RangeAssigner(spec, StalenessBound(spec.staleness))
+        self.evaluations = Evaluations()
+        self.early_stopping = EarlyStopping(spec)
+        self.checkpoints = Checkpoints()
+        message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
+        self.journal.record_phase(self.phase, message, now)
+
+    def __repr__(self) -> str:
+        return (
+            f"<Run {self.spec.name}: {self.phase.value}, {self.status}, step {self.step.number}, "
+            f"{self.statistics.examples} examples, {len(self.workers.active)} workers>"
+        )
+
+    @property
+    def journal(self) -> Journal:
+        """The user-visible events of this attempt."""
+        return self.workers.journal
+
+    @property
+    def in_bsp(self) -> bool:
+        """True if the run's consistency model is BSP."""
+        return self.spec.table.consistency == "bsp"
+
+    @property
+    def finished(self) -> bool:
+        """True if the run has ended."""
+        return self.phase is Phase.FINISHED
+
+    @property
+    def stopped_because(self) -> str | None:
+        """Why the run ends before its last epoch, or None if it does not."""
+        return self.stop_reason if self.stop_reason is not None else self.early_stopping.reason
+
+    @property
+    def stride(self) -> int:
+        """Number of examples per step (BSP) or per push (SSP, ASP), or local step (DiLoCo)."""
+        return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
+
+    @property
+    def final_step(self) -> int | None:
+        """The BSP step that has the newest weights; None in SSP and ASP."""
+        return self.step.number if self.in_bsp else None
+
+    @property
+    def halted(self) -> bool:
+        """True if no step can complete: the run is not training or has no enabled workers."""
+        return self.phase is not Phase.TRAIN or not self.workers.enabled_count
+
+    @property
+    def _last_epoch(self) -> int:
+        """The number of the last epoch that has ended, from 1, even if the step limit ended it."""
+        return self.statistics.epochs_done + (self.step.at_limit and self.step.position > 0)
+
+    @property
+    def _is_complete(self) -> bool:
+        """True if the last epoch or the last step is done."""
+        return self.statistics.epochs_done >= self.spec.epochs or self.step.at_limit
+
+    @property
+    def _should_validate(self) -> bool:
+        """True if there is a validation set and the last epoch trained the whole model."""
+        past_pretraining = self._last_epoch > self.spec.pretraining_epochs
+        return past_pretraining and self.spec.validation_examples > 0
+
+    def seconds(self, now: float) -> float:
+        """Return the training time so far in seconds, excluding validation."""
+        validating = self.phase is Phase.VALIDATE
+        return self.statistics.seconds(self.evaluations.started_at if validating else now)
+
+    def reschedule(self) -> None:
+        """Record a user-visible change that may make tasks available to idle workers."""
+        self.revision += 1
+        self.needs_scheduling = True
+
+    # Training
+
+    def start_training(self, now: float) -> None:
+        """Start training once the initial weights are on the shards."""
+        if self.phase is Phase.INITIALIZE:
+            self.journal.record_phase(Phase.TRAIN, "training started", now)
+            self.statistics.start(now)
+            self._continue_training(now)
+
+    def set_learning_rate(self, rate: float, now: float) -> None:
+        """Replace the schedule with a constant rate in all work that is assigned from now on.
+
+        The rate travels with the work and then with its pushes. So all slices use the same rate for
+        an update, also if they repeat it after a failover, and the shards need not remember it.
+        """
+        self.step.learning_rate = rate
+        self.statistics.fixed_rate = self.step.next_rate
+        self.journal.record_learning_rate(rate, self.step.horizon if self.in_bsp else None, now)
+        self.revision += 1
+
+    def advance_steps(self, now: float, pace: Worker | None = None) -> None:
+        """Close the BSP steps that are complete, and assign more; see `BspSteps.extend`."""
+        while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
+            self.close_step(now)
+        if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
+            self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, pace)
+
+    def close_step(self, now: float) -> None:
+        """Close the next BSP step, which the shards have committed, and continue the run."""
+        epochs = self.statistics.epochs_done
+        self.step.close(self.statistics, self.journal, now)
+        self.early_stopping.check_time_limit(self.statistics.seconds(now))
+        self.revision += 1
+        if self.step.number == self.snapshot_step:
+            self.snapshot, self.snapshot_step = self.progress(now), None
+            self.instructions.append(SnapshotDue())
+        if self.finished:
+            return
+        if self.spec.uses_solver:
+            self.phase = Phase.SOLVE
+            self.reschedule()
+        else:
+            self._after_update(self._last_epoch > epochs, now)
+
+    def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
+        """Continue with the weights that the driver's solver set for `step`, or end training.
+
+        A stopping run continues until the driver has restored the best weights and passes `last`.
+        The weights are validated whenever the solver is done with a minibatch.
+        """
+        if self.phase is not Phase.SOLVE or step != self.step.number:
+            return
+        if next_minibatch:
+            self.step.advance_minibatch()
+        self.solver_ended = last and self.stopped_because is None
+        completed = last and self.stop_reason is None
+        if (next_minibatch or completed) and self.spec.validation_examples:
+            self._evaluate("validation", now)
+        elif last:
+            self._end_training(now)
+        else:
+            self.phase = Phase.TRAIN
+            self.step.extend(self.stride, self.workers, now)
+            self.reschedule()
+
+    def range_done(
+        self, worker: Worker, number: int, position: int, sums: MetricSums, now: float
+    ) -> None:
+        """Record that an SSP or ASP worker advanced assignment `number` to `position`."""
+        assignment = self.ranges.record(worker, number, position, sums, self.statistics, now)
+        if assignment is None:
+            return
+        if self.spec.diloco is not None:  # a result may cover several local steps
+            self.statistics.steps += math.ceil(sums.examples / self.batch_size) - 1
+        epochs = self.ranges.pop_finished_epochs()
+        for epoch_sums in epochs:
+            self.statistics.count_epoch(epoch_sums, self.journal, now)
+        self.early_stopping.check_time_limit(self.statistics.seconds(now))
+        self.revision += 1
+        stopping = self.stopped_because is not None
+        keeps_ranges = self.spec.diloco is not None  # it may have trained them, and gets no more
+        if stopping and not keeps_ranges:
+            self.ranges.release(worker)
+        elif self.workers.is_disabled(worker) and not keeps_ranges:
+            self.ranges.release(worker)
+            self.needs_scheduling = True
+        elif assignment.position >= assignment.span.stop:
+            self.ranges.finish(worker)
+        if stopping or epochs:
+            self._after_update(bool(epochs), now)
+
+    def _after_update(self, epoch_done: bool, now: float) -> None:
+        """Continue after an update; at the end of an epoch, check for divergence and validate."""
+        if epoch_done:
+            self.needs_scheduling = True
+            if self._fail_if_diverged(now, final=False):
+                return
+            if self.stop_reason is None and self._should_validate:
+                self._evaluate("validation", now)
+                return
+        if not self.in_bsp:
+            self._end_if_drained(now)
+        elif not self.step.assignments:
+            self._continue_training(now)
+
+    def _fail_if_diverged(self, now: float, *, final: bool) -> bool:
+        """Fail the run and return True if it has diverged; see `divergence`."""
+        error = divergence(
+            self.statistics, self.journal.epochs, self.spec.untrained_loss, final=final
+        )
+        if error is not None:
+            self.fail(error, ParamserverError.exit_code, now)
+        return error is not None
+
+    def _continue_training(self, now: float) -> None:
+        """Enter the training phase, or end training if the run is complete or stopping."""
+        self.phase = Phase.TRAIN
+        complete = self._is_complete and not self.spec.uses_solver
+        if complete or self.solver_ended or self.stopped_because is not None:
+            self._end_training(now)
+        elif self.in_bsp:
+            self.step.extend(self.stride, self.workers, now)
+        self.reschedule()
+
+    def _end_if_drained(self, now: float) -> None:
+        """End SSP or ASP training after the last epoch, or after the last assignment when stopping."""
+        if self.phase is not Phase.TRAIN or self.in_bsp:
+            return
+        stopped = self.stopped_because is not None and self.ranges.bound.min_step is None
+        if self.statistics.epochs_done >= self.spec.epochs or stopped:
+            self._end_training(now)
+
+    def _end_training(self, now: float) -> None:
+        self.statistics.ended = now
+        self.revision += 1
+        if self.stop_reason is not None:
+            self._finish("stopped", now)
+        # A solver's last trial point may be far worse than its best weights.
+        elif self.spec.uses_solver or not self._fail_if_diverged(now, final=True):
+            if self.spec.test_examples:
+                self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
+                self._evaluate("test", now)
+            else:
+                self._finish("done", now)
+
+    # Evaluation
+
+    def _evaluate(self, split: Split, now: float) -> None:
+        """Start an evaluation pass over a split."""
+        validating = split == "validation"
+        self.phase = Phase.VALIDATE if validating else Phase.EVALUATE
+        examples = self.spec.validation_examples if validating else self.spec.test_examples
+        self.evaluations.start(split, examples, now)
+        self.reschedule()
+
+    def range_evaluated(self, worker: Worker, number: int, sums: MetricSums, now: float) -> None:
+        """Record the result of evaluation assignment `number`, and end the pass if it is complete."""
+        if not self.evaluations.record(worker, number, sums):
+            return
+        self.revision += 1
+        evaluation = self.evaluations.current
+        assert evaluation is not None
+        if evaluation.remaining:
+            return
+        total, epochs = evaluation.total(), self._last_epoch
+        if not math.isfinite(total.loss):
+            what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
+            pretraining = 0 < epochs <= self.spec.pretraining_epochs
+            rate = learning_rate_setting(self.spec, pretraining=pretraining)
+            error = f"training diverged: {what}: lower {rate}"
+            self.fail(error, ParamserverError.exit_code, now)
+        elif evaluation.split == "validation":
+            self._record_validation(evaluation.number, total, now)
+        else:
+            self.statistics.test = total
+            self._finish("stopped" if self.stop_reason is not None else "done", now)
+
+    def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
+        """Record a validation; if it is the best so far, wait for the driver to save the model."""
+        if (error := self.early_stopping.missing_metric(total)) is not None:
+            self.fail(error, UserError.exit_code, now)
+            return
+        epochs = self._last_epoch
+        self.statistics.count_validation(total)
+        reason = self.early_stopping.record(epochs, self.statistics.steps, total)
+        self.journal.validations.append(
+            {
+                **self.journal.stamp(now),
+                "kind": "validation",
+                "epoch": epochs,
+                "step": self.statistics.steps,
+                "metrics": total.means(),
+                "best": self.early_stopping.is_best,
+            }
+        )
+        if reason is not None and not self._is_complete and not self.solver_ended:
+            self.early_stopping.reason = reason
+        if self.early_stopping.is_best:
+            self.evaluations.pending_best, self.evaluations.pending_since = pass_id, now
+        else:
+            self.end_validation(now)
+
+    def best_model_saved(self, pass_id: int, now: float) -> None:
+        """Resume training after the driver saved the weights of validation pass `pass_id`."""
+        if self.phase is Phase.VALIDATE and self.evaluations.pending_best == pass_id:
+            self.end_validation(now)
+
+    def end_validation(self, now: float) -> None:
+        """Resume training, and exclude the validation's duration from the training time."""
+        self.evaluations.pending_best = self.evaluations.current = None
+        self.statistics.exclude_time(self.evaluations.started_at, now)
+        self._continue_training(now)
+
+    # Termination
+
+    def _finish(self, status: str, now: float) -> None:
+        if self.finished:
+            return
+        if self.statistics.started is not None and self.statistics.ended is None:
+            self.statistics.ended = now
+        self.phase, self.status = Phase.FINISHED, status
+        self.journal.record_phase(self.phase, f"run {status}", now)
+        for worker in self.workers.active.values():
+            self.ranges.release(worker)
+        self.reschedule()
+
+    def fail(self, error: str, exit_code: int, now: float) -> None:
+        """End the run with an error, unless it has already ended."""
+        if not self.finished:
+            self.error, self.exit_code = error, exit_code
+            self._finish("failed", now)
+
+    def stop(self, reason: str, now: float) -> None:
+        """Stop the run gracefully: assign no new work and let work in progress finish."""
+        if self.finished or self.stop_reason is not None:
+            return
+        self.stop_reason = reason
+        self.revision += 1
+        if self.phase is Phase.INITIALIZE or not self.workers.enabled_count:
+            self._finish("stopped", now)
+        self._end_if_drained(now)
+
+    # Checkpoints
+
+    def progress(self, now: float) -> dict[str, Any]:
+        """Return the durable part of the state as JSON-compatible values; see `SavedProgress`."""
+        stopping = self.early_stopping
+        # Until the best model is saved, a resumed run must repeat the validation that found it.
+        history = stopping.history if self.evaluations.pending_best is None else stopping.previous
+        totals = _totals(self.statistics)
+        if self.spec.diloco is not None:  # as if all workers were lost now
+            held = [one for worker in self.workers.active.values() for one in worker.training]
+            totals["repeated_examples"] += sum(len(one.remaining) for one in held)
+        return SavedProgress(
+            **totals,
+            format=FORMAT,
+            consistency=self.spec.table.consistency,
+            examples_per_epoch=self.spec.examples,
+            total_epochs=self.spec.epochs,
+            batch_size=self.batch_size,
+            learning_rate=self.step.learning_rate,
+            disabled=sorted(self.workers.disabled),
+            microbatches=self.step.microbatches,
+            step=self.step.number,
+            epoch=self.step.epoch,
+            position=self.step.position,
+            epoch_sums=self.step.epoch_sums,
+            queue=self.ranges.checkpoint_queue(self.workers.active.values()),
+            early_stopping=history,
+            solver_ended=self.solver_ended,
+            seconds=self.seconds(now),
+            kinds=sorted(self.kinds),
+        ).to_dict()
+
+    def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
+        """Resume a new attempt from a checkpoint.
+
+        Args:
+            state: Untrusted output of `progress`.
+            updates: Number of updates in the restored weights. In SSP and ASP they may include
+                pushes that `state` does not count; those examples are trained again and counted as
+                repeated.
+            now: Current time in seconds.
+
+        Raises:
+            BadCheckpoint: The state is corrupt, has another format, or belongs to a different run.
+        """
+        saved = SavedProgress.from_dict(state, self.spec)
+        statistics, step, stopping = self.statistics, self.step, self.early_stopping
+        vars(statistics).update(_totals(saved))
+        step.number = step.committed = step.first = saved.step
+        step.epoch, step.position = saved.epoch, saved.position
+        step.epoch_sums, self.ranges.queue = saved.epoch_sums, saved.queue
+        self.batch_size = saved.batch_size
+        self.kinds.update(saved.kinds)
+        stopping.history = stopping.previous = saved.early_stopping
+        if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
+            stopping.reason, self.solver_ended = stopping.check_patience(), saved.solver_ended
+        counts_pushes = not self.in_bsp and self.spec.diloco is None
+        uncounted = (updates - saved.steps) * self.stride if counts_pushes else 0
+        statistics.repeated_examples = max(saved.repeated_examples, uncounted)
+        if self.spec.resumed:  # the user may change the batch size between attempts
+            self.batch_size = self.spec.batch_size
+        if self.spec.elastic_microbatches:
+            step.microbatches = min(saved.microbatches, self.batch_size, MAX_TABLE_MICROBATCHES)
+        statistics.start(now, elapsed=saved.seconds)
+        for worker in self.workers.active.values():
+            worker.seconds_at_join = saved.seconds  # its throughput excludes earlier attempts
+        self.journal.record_phase(Phase.TRAIN, f"training resumed after {saved.seconds:.0f} s", now)
+        if saved.learning_rate is not None:
+            self.set_learning_rate(saved.learning_rate, now)
+        for name in saved.disabled:
+            self.workers.disable(name, now)
+        stopping.check_time_limit(statistics.seconds(now))
+        unvalidated = saved.epochs_done > stopping.validated_epochs
+        if self.in_bsp and (step.at_limit or not step.position):  # a limit may have split an epoch
+            unvalidated = saved.steps > stopping.validated_steps
+        if unvalidated and not self.spec.uses_solver and self._should_validate:
+            self._evaluate("validation", now)
+        else:
+            self._continue_training(now)
+
+    def request_snapshot(self, ahead: int) -> int:
+        """Schedule a BSP snapshot at least `ahead` steps from now, and return that step.
+
+        It is not inside a window that is already assigned, where the shards may be by now.
+        """
+        self.snapshot, self.snapshot_step = None, max(self.step.number + ahead, self.step.horizon)
+        return self.snapshot_step
+
+    def snapshot_at(self, step: int) -> SnapshotAt | None:
+        """Return the reply to a request for the snapshot at `step`, or None to keep waiting."""
+        if self.snapshot is not None and self.snapshot["step"] == step:
+            return SnapshotAt(step=step, state=self.snapshot)
+        if self.halted or self.step.number >= step:  # a later request may have replaced this one
+            return SnapshotAt(step=step, state=None, unavailable=True)
+        return None
+
+    # Eviction
+
+    def evict(self, peer: PeerId, reason: str, now: float, *, ban: bool = False) -> None:
+        """Evict a worker. Its range is reassigned only after `confirm_eviction`.
+
+        The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
+        """
+        worker = self.workers.remove(peer, reason, now, ban=ban)
+        if worker is None:
+            return
+        self.reschedule()
+        self.instructions.append(EvictWorker(peer, self.workers.eviction_error(peer)))
+        self.idle.pop(peer, None)
+        self.ranges.bound.waiting.pop(peer, None)
+        if self.spec.diloco is not None and reason != GRACEFUL_EXIT:
+            # Some fragments may have carried any of these examples, even since its last report.
+            self.statistics.repeated_examples += sum(len(x.remaining) for x in worker.training)
+        self.ranges.withhold(worker)
+        self.step.reclaim(worker, self.workers)
+        if self.initializer == peer:
+            self.initializer = None
+        if self.stop_reason is not None and not self.workers.enabled_count:
+            self._finish("stopped", now)
+        elif self.in_bsp:
+            self.advance_steps(now)  # steps may have been waiting for its metrics
+        elif self.stopped_because is not None:
+            self._end_if_drained(now)
+
+    def confirm_eviction(self, peer: PeerId, highest: int) -> None:
+        """Requeue an evicted worker's assignment, now that every primary has fenced off the worker.
+
+        Args:
+            peer: The evicted worker.
+            highest: Highest push sequence number that any primary accepted from it, or -1. If that
+                push was never reported, its minibatch is trained again and counted as repeated.
+        """
+        if peer not in self.ranges.withheld:
+            return
+        assignment, pushes = self.ranges.withheld.pop(peer)
+        if assignment.evaluate:
+            self.evaluations.requeue(assignment)
+        else:
+            if highest >= pushes and self.spec.diloco is None:
+                self.statistics.repeated_examples += min(self.stride, len(assignment.remaining))
+            self.ranges.requeue(assignment)
+        self.reschedule()
+
+
+def _totals(source: Totals) -> dict[str, Any]:
+    """Return the fields that `Statistics` and `SavedProgress` have in common."""
+    return {field.name: getattr(source, field.name) for field in fields(Totals)}

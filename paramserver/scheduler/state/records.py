@@ -1,0 +1,265 @@
+"""Records that make up a run's state: metrics, curves, assignments, workers and checkpoints."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from pydantic import Field, PlainSerializer
+
+from paramserver.base.histogram import Count
+from paramserver.base.spans import Span
+from paramserver.config.spec.run import MAX_METRICS, MetricName
+from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.run_document import CurveDocument, Metrics
+from paramserver.scheduler.state.serialization import Peer
+
+
+def _finite(metrics: Metrics) -> Metrics:
+    """Return the loss, then the other metrics in name order, without those that are not finite."""
+    others = {name: metrics[name] for name in sorted(metrics) if math.isfinite(metrics[name])}
+    return {"loss": metrics.get("loss", 0.0), **others}
+
+
+NamedMetrics = Annotated[
+    dict[MetricName, float],
+    Field(max_length=MAX_METRICS),
+    PlainSerializer(lambda metrics, info: _finite(metrics) if info.context else metrics, Metrics),
+]
+"""Values by metric name. Checkpoints omit non-finite values, which standard JSON cannot store."""
+
+
+@dataclass(slots=True)
+class MetricSums:
+    """Metrics summed over examples, or over weights such as token counts, by name.
+
+    Attributes:
+        examples: Number of examples that the sums cover.
+        by_name: Sum of each metric. A result that lacks a name contributes 0 to its sum.
+        weight: What the sums are divided by; None means `examples`.
+    """
+
+    examples: Count = 0
+    by_name: NamedMetrics = field(default_factory=dict)
+    weight: Annotated[float, Field(ge=0)] | None = None
+
+    @property
+    def divisor(self) -> float:
+        """The summed weight, in which a result without a weight counts its examples."""
+        return self.examples if self.weight is None else self.weight
+
+    def add(self, *results: MetricSums) -> None:
+        """Add `results` in the given order; names beyond the first `MAX_METRICS` are ignored."""
+        totals = self.by_name
+        for result in results:
+            if self.weight is not None or result.weight is not None:
+                self.weight = self.divisor + result.divisor
+            self.examples += result.examples
+            for name, value in result.by_name.items():
+                if name in totals:
+                    totals[name] += value
+                elif len(totals) < MAX_METRICS:
+                    totals[name] = value
+
+    @property
+    def loss(self) -> float:
+        """Sum of the losses."""
+        return self.by_name.get("loss", 0.0)
+
+    @property
+    def mean_loss(self) -> float | None:
+        """Loss per unit of weight, or None if the weight is 0."""
+        return self.loss / self.divisor if self.divisor else None
+
+    def means(self) -> Metrics:
+        """Return the mean loss and the means of other finite metrics; empty if the weight is 0."""
+        totals = _finite(self.by_name) if self.divisor else {}
+        return {name: total / self.divisor for name, total in totals.items()}
+
+
+MAX_POINTS = 128
+
+
+@dataclass(slots=True)
+class CurvePoint:
+    """Metrics of consecutive results, with the example count and learning rate at the last one."""
+
+    examples: Count
+    learning_rate: float
+    sums: MetricSums
+
+
+@dataclass
+class Curve:
+    """A learning curve, downsampled to at most `MAX_POINTS` points.
+
+    When the curve is full, adjacent points are merged in pairs, so every result stays included.
+
+    Attributes:
+        points: The points, oldest first.
+        every: Number of results per point.
+        in_last: Number of results in the last point so far.
+    """
+
+    points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = field(default_factory=list)
+    every: Annotated[Count, Field(gt=0)] = 1
+    in_last: Count = 0
+
+    def add(self, result: MetricSums, examples: int, learning_rate: float) -> None:
+        """Append a result, with the run's example count and learning rate at that time."""
+        if self.in_last == self.every or not self.points:
+            if len(self.points) == MAX_POINTS:
+                self._halve()
+            self.points.append(CurvePoint(examples, learning_rate, MetricSums()))
+            self.in_last = 0
+        last = self.points[-1]
+        last.examples, last.learning_rate = examples, learning_rate
+        last.sums.add(result)
+        self.in_last += 1
+
+    def _halve(self) -> None:
+        for first, second in zip(self.points[::2], self.points[1::2], strict=True):
+            second.sums.add(first.sums)
+        self.points = self.points[1::2]
+        self.every *= 2
+
+    def dump(self) -> CurveDocument:
+        """Return the points as JSON-compatible columns."""
+        means = [point.sums.means() for point in self.points]
+        names = dict.fromkeys(name for metrics in means for name in metrics)
+        return {
+            "examples": [point.examples for point in self.points],
+            "learning_rate": [point.learning_rate for point in self.points],
+            "metrics": {name: [metrics.get(name) for metrics in means] for name in names},
+        }
+
+
+@dataclass(slots=True)
+class Assignment:
+    """A range of examples assigned to one incarnation of a worker.
+
+    Attributes:
+        number: Unique assignment number.
+        epoch: The epoch of a training assignment, or the pass ID of an evaluation assignment.
+        span: The assigned positions.
+        position: Positions below this one have been reported.
+        evaluate: Whether this is an evaluation assignment.
+    """
+
+    number: int
+    epoch: int
+    span: Span
+    position: int
+    evaluate: bool = False
+
+    @property
+    def remaining(self) -> Span:
+        """The positions that have not been reported yet."""
+        return Span(self.position, self.span.stop)
+
+
+@dataclass(slots=True)
+class Worker:
+    """The scheduler's record of an active worker. Times are in seconds.
+
+    Attributes:
+        id: Name and incarnation.
+        device: Name of its compute device.
+        device_kind: Devices of the same kind produce bit-identical results.
+        joined_at: Time at which it joined.
+        last_seen: Time of its last message.
+        seconds_at_join: The run's training time when it joined.
+        step: Its step as counted by the scheduler.
+        disconnected_at: Time at which its connection closed, unless it has been seen since.
+        suspected: Whether its slices have failed over, which suggests that it is dead.
+        last_report: Number of its last report, for deduplication.
+        pushes: SSP or ASP pushes that it reported, whether applied or abandoned.
+        examples: Examples that it has trained on.
+        assignment: Its current assignment.
+        reserved: The training assignments that follow `assignment`: at most one, except in DiLoCo.
+        trained: In DiLoCo, see `SyncProgress`.
+        assigned_at: Time at which it last got a task or reported progress; None while it waits for
+            a task or for other workers.
+        transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
+        push_seconds: Time per push in its last SSP or ASP task.
+        speed: Its speed in BSP; None until it is measured.
+        plan: Revision of its part of the open BSP steps.
+        plan_done: The revision that it last reported to be following or to have completed.
+        stepped_at: Time at which it last advanced to another BSP step, or got work after idling.
+        calibrate_at: Earliest time at which it is measured again if it has no BSP work.
+        calibrations: Calibrations since it last advanced to another BSP step.
+        transient_error: Why its last attempt at a task failed.
+        straggling: Why it counts as a straggler; None if it does not.
+        reported_straggling: Whether the journal last reported it as a straggler.
+    """
+
+    id: Peer
+    device: str
+    device_kind: str
+    joined_at: float
+    last_seen: float
+    seconds_at_join: float
+    step: int
+    disconnected_at: float | None = None
+    suspected: bool = False
+    last_report: int = 0
+    pushes: int = 0
+    examples: int = 0
+    assignment: Assignment | None = None
+    reserved: list[Assignment] = field(default_factory=list)
+    trained: int = 0
+    assigned_at: float | None = None
+    transferred_at: float | None = None
+    push_seconds: float | None = None
+    speed: Speed | None = None
+    plan: int = 0
+    plan_done: int | None = None
+    stepped_at: float = 0.0
+    calibrate_at: float = 0.0
+    calibrations: int = 0
+    transient_error: str | None = None
+    straggling: str | None = None
+    reported_straggling: bool = False
+
+    @property
+    def is_doubtful(self) -> bool:
+        """True if the worker has probably died but is not evicted yet."""
+        return self.suspected or self.disconnected_at is not None
+
+    @property
+    def training(self) -> list[Assignment]:
+        """Its training assignments, in order."""
+        current = self.assignment
+        return [] if current is None or current.evaluate else [current, *self.reserved]
+
+    def mark_alive(self, now: float) -> None:
+        """Record a message from the worker, which clears any suspicion."""
+        self.last_seen, self.disconnected_at, self.suspected = now, None, False
+
+
+@dataclass(slots=True)
+class Checkpoints:
+    """The latest requested checkpoint and the latest outcome.
+
+    Attributes:
+        requested: Number of the latest checkpoint that an operator requested.
+        number: Number of the latest checkpoint that the driver attempted.
+        directory: Directory of the latest successful checkpoint.
+        error: Why checkpoint `number` failed, or None.
+    """
+
+    requested: int = 0
+    number: int = 0
+    directory: str | None = None
+    error: str | None = None
+
+    def request(self) -> int:
+        """Request a checkpoint, and return the lowest checkpoint number that satisfies the request."""
+        self.requested = self.number + 1
+        return self.requested
+
+    def record(self, number: int, directory: str | None, error: str | None) -> None:
+        """Record that checkpoint `number` was written to `directory` or failed with `error`."""
+        self.number, self.error = number, error
+        self.directory = directory if directory is not None else self.directory

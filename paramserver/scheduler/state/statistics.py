@@ -1,0 +1,243 @@
+"""The statistics of a run: steps, examples, metrics, staleness and training time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from pydantic import Field
+
+from paramserver.base.histogram import Count, Histogram
+from paramserver.config.spec.rates import RateValue
+from paramserver.config.spec.run import PretrainedLayer
+from paramserver.scheduler.messages import TimeBreakdown
+from paramserver.scheduler.run_document import TimeBreakdownDocument, TimeDocument
+from paramserver.scheduler.state.journal import Journal
+from paramserver.scheduler.state.records import Curve, MetricSums
+from paramserver.scheduler.state.serialization import Spec
+
+RECENT_EXAMPLES = 4096
+"""Number of examples after which `Statistics.recent` is reset."""
+MAX_DEPARTED = 32
+"""Number of departed workers that stay listed by name when another worker joins."""
+
+
+@dataclass(slots=True)
+class Seconds:
+    """A sum of `TimeBreakdown` values."""
+
+    compute: float = 0.0
+    network: float = 0.0
+    waiting: float = 0.0
+
+    def add(self, seconds: TimeBreakdown) -> None:
+        """Add each part."""
+        self.compute += seconds.compute
+        self.network += seconds.network
+        self.waiting += seconds.waiting
+
+    def dump(self) -> TimeDocument:
+        """Return the parts as JSON-compatible values."""
+        return {"compute": self.compute, "network": self.network, "waiting": self.waiting}
+
+
+@dataclass(slots=True)
+class TimeUsage:
+    """Reported time, for the whole run and by worker name, so over all incarnations of a worker."""
+
+    total: Seconds = field(default_factory=Seconds)
+    workers: dict[str, Seconds] = field(default_factory=dict)
+
+    def add(self, name: str, seconds: TimeBreakdown, active: Container[str]) -> None:
+        """Add the time in a report of worker `name`; `active` has the names of active workers."""
+        if not any(seconds):
+            return
+        if name not in self.workers:
+            departed = [other for other in self.workers if other not in active]
+            for other in departed[:-MAX_DEPARTED]:
+                del self.workers[other]
+            self.workers[name] = Seconds()
+        self.workers[name].add(seconds)
+        self.total.add(seconds)
+
+    def dump(self) -> TimeBreakdownDocument:
+        """Return the totals as JSON-compatible values."""
+        workers = {name: seconds.dump() for name, seconds in self.workers.items()}
+        return {"total": self.total.dump(), "workers": workers}
+
+
+@dataclass(kw_only=True)
+class Totals:
+    """The statistics that accumulate over all attempts of a run and are stored in checkpoints.
+
+    Attributes:
+        steps: Weight updates: steps in BSP, pushes in SSP and ASP.
+        examples: Examples trained on, each counted once per epoch.
+        repeated_examples: Examples whose gradient may have been applied twice (SSP, ASP).
+        epochs_done: Completed epochs.
+        last_epoch: Metrics of the last completed epoch.
+        training: Training curve of the current pretraining stage or of the whole model.
+        validation: Validation curve.
+        staleness: Distribution of staleness in steps.
+        versions: Sum of staleness in updates, and the number of slices that the sum covers.
+        pushes: Numbers of applied, duplicate and rejected pushes.
+        longest_pause: Longest interval between two updates, in seconds.
+        reported_rate: If workers choose the rate, that of the first parameter group in the last step.
+    """
+
+    steps: Count = 0
+    examples: Count = 0
+    repeated_examples: Count = 0
+    epochs_done: Count = 0
+    last_epoch: MetricSums = field(default_factory=MetricSums)
+    training: Curve = field(default_factory=Curve)
+    validation: Curve = field(default_factory=Curve)
+    staleness: Histogram = field(default_factory=Histogram)
+    versions: tuple[Count, Count] = (0, 0)
+    pushes: Annotated[list[Count], Field(min_length=3, max_length=3)] = field(
+        default_factory=[0, 0, 0].copy
+    )
+    longest_pause: Annotated[float, Field(ge=0)] = 0.0
+    reported_rate: RateValue | None = None
+
+
+@dataclass(kw_only=True)
+class Statistics(Totals):
+    """A run's `Totals`, plus the statistics that restart with each attempt.
+
+    Attributes:
+        spec: The run's spec.
+        last_step_at: Time of the last update.
+        recent: Metrics of the last few thousand examples.
+        test: Metrics on the test set.
+        time_usage: How the workers spent their time. A resumed run may have other settings.
+        started: Start time of training, shifted so that `seconds` counts training time only.
+        ended: End time of training.
+        fixed_rate: The operator's learning rate, once it applies to the next update.
+        stride: Examples per BSP step, as of the last closed one; None before it.
+    """
+
+    spec: Spec = field(repr=False)
+    last_step_at: float
+    recent: MetricSums = field(default_factory=MetricSums)
+    test: MetricSums = field(default_factory=MetricSums)
+    time_usage: TimeUsage = field(default_factory=TimeUsage)
+    started: float | None = None
+    ended: float | None = None
+    fixed_rate: float | None = None
+    stride: Annotated[Count, Field(gt=0)] | None = None
+
+    def start(self, now: float, *, elapsed: float = 0.0) -> None:
+        """Start the training clock at `elapsed`, the seconds trained in earlier attempts."""
+        self.started, self.last_step_at = now - elapsed, now
+
+    def exclude_time(self, since: float, now: float) -> None:
+        """Exclude the interval from `since` to `now` from the training time."""
+        if self.started is not None:
+            self.started += now - since
+        self.last_step_at = now
+
+    def count_stall(self, seconds: float) -> None:
+        """Count a stall of the scheduler itself toward the longest pause, but not as training time."""
+        self.last_step_at -= seconds
+
+    def seconds(self, now: float) -> float:
+        """Return the seconds spent in training so far."""
+        if self.started is None:
+            return 0.0
+        return (self.ended if self.ended is not None else now) - self.started
+
+    @property
+    def loss(self) -> float | None:
+        """Mean training loss of the last epoch, or of recent examples during the first epoch."""
+        return (self.last_epoch if self.last_epoch.examples else self.recent).mean_loss
+
+    @property
+    def learning_rate(self) -> float:
+        """The learning rate of the next server update; of the last one if the workers set it."""
+        if self.reported_rate is not None or self.spec.runs_script:
+            return self.reported_rate or 0.0
+        return self.spec.optimizer.rate_at(self.steps, self.fixed_rate)
+
+    @property
+    def total_examples(self) -> int:
+        """The number of examples after which training ends, at the current batch size."""
+        spec, size = self.spec, self.spec.examples
+        if spec.max_steps is None or spec.diloco is not None:
+            return size * (spec.epochs - 1) + spec.examples_in(spec.epochs - 1)
+        stride = self.stride or spec.batch_size * spec.local_steps
+        steps, rest = max(spec.max_steps - self.steps, 0), -self.examples % size
+        if steps * stride <= rest:
+            return min(self.examples + steps * stride, size * spec.epochs)
+        epochs, steps = divmod(steps - math.ceil(rest / stride), math.ceil(size / stride))
+        return min(self.examples + rest + epochs * size + steps * stride, size * spec.epochs)
+
+    @property
+    def total_epochs(self) -> int:
+        """The number of the epoch in which training ends."""
+        return -(-self.total_examples // self.spec.examples)
+
+    @property
+    def pretrained(self) -> PretrainedLayer | None:
+        """The layer being pretrained in the current epoch, or None if the whole model trains."""
+        return self.spec.pretraining_layer_at(self.epochs_done)
+
+    def starts_new_stage(self, epoch: int) -> bool:
+        """Return True if `epoch` starts pretraining another layer, or training the whole model."""
+        layer_at = self.spec.pretraining_layer_at
+        return layer_at(epoch) is not layer_at(epoch - 1)
+
+    def count_report(self, pushes: Sequence[int], versions: Sequence[int], repeated: int) -> None:
+        """Add the push counts, version staleness and repeated examples from a worker's report."""
+        applied, duplicate, rejected = pushes
+        self.pushes[0] += applied
+        self.pushes[1] += duplicate
+        self.pushes[2] += rejected
+        self.versions = self.versions[0] + versions[0], self.versions[1] + versions[1]
+        self.repeated_examples += repeated
+
+    def count_step(self, result: MetricSums, examples: int, now: float) -> None:
+        """Record one weight update, with its metrics and the number of examples it covers."""
+        self.examples += examples
+        self.training.add(result, self.examples, self.learning_rate)
+        if self.recent.examples >= RECENT_EXAMPLES:
+            self.recent = MetricSums()
+        self.recent.add(result)
+        self.steps += 1
+        if now - self.last_step_at > self.longest_pause:
+            self.longest_pause = now - self.last_step_at
+        self.last_step_at = now
+
+    def count_validation(self, result: MetricSums) -> None:
+        """Add a validation result to the validation curve."""
+        self.validation.add(result, self.examples, self.learning_rate)
+
+    def count_epoch(self, epoch: MetricSums, journal: Journal, now: float) -> None:
+        """Record a completed epoch and add it to the journal."""
+        layer = self.pretrained
+        self.epochs_done += 1
+        self.report_epoch(self.epochs_done, epoch, journal, now)
+        if layer is not None and self.pretrained is not layer:
+            # The next stage has a different loss, which must not be averaged with this one.
+            self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()
+
+    def report_epoch(self, number: int, epoch: MetricSums, journal: Journal, now: float) -> None:
+        """Add epoch `number`, from 1, to the journal. `RunSpec.max_steps` may have cut it short."""
+        layer = self.spec.pretraining_layer_at(number - 1)
+        self.last_epoch = epoch
+        journal.epochs.append(
+            {
+                **journal.stamp(now),
+                "kind": "epoch",
+                "epoch": number,
+                "total_epochs": self.total_epochs,
+                "step": self.steps,
+                "examples": self.examples,
+                "metrics": epoch.means(),
+                "learning_rate": self.learning_rate,
+                "seconds": self.seconds(now),
+                "pretraining": layer.name if layer is not None else None,
+            }
+        )

@@ -1,0 +1,296 @@
+"""Worker membership of a run: joins, heartbeats, failure detection and evictions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from paramserver.base.identity import PeerId, stable_name
+from paramserver.base.timing import (
+    DISCONNECT_GRACE_HEARTBEATS,
+    HEARTBEAT_TIMEOUT_FRACTION,
+    MIN_DISCONNECT_GRACE,
+)
+from paramserver.errors import Banned, Evicted
+from paramserver.scheduler.advice import learning_rate_setting, worker_command
+from paramserver.scheduler.state.journal import Journal
+from paramserver.scheduler.state.records import Worker
+from paramserver.scheduler.state.serialization import Peer, Spec
+from paramserver.scheduler.state.statistics import Statistics
+
+DIVERGENCE_WINDOW = 100
+"""The run has diverged if two workers report non-finite results within this many steps."""
+MAX_EVICTION_RECORDS = 1024
+"""Number of evicted incarnations to remember; older ones have long since exited."""
+GRACEFUL_EXIT = "graceful shutdown"
+"""The eviction reason recorded for a worker that left voluntarily."""
+
+
+MAX_ACTIVITY_CHARS = 200
+MAX_PREPARATION = 3600.0
+"""Seconds by which preparing workers can extend `recovery_timeout`; they may hang or crash-loop."""
+PREPARING_NOTICE_AFTER = 3.0
+"""Seconds of preparation until the first journal event about it; the interval then doubles."""
+
+
+@dataclass(slots=True)
+class Preparation:
+    """What a worker that has yet to join is doing, and the times of its heartbeats, in seconds."""
+
+    activity: str
+    first_seen: float
+    last_seen: float
+    notice_after: float = PREPARING_NOTICE_AFTER
+
+
+@dataclass
+class Workers:
+    """The active and evicted workers of a run, keyed by incarnation.
+
+    Attributes:
+        spec: The run's spec.
+        journal: User-visible log of joins, evictions and other events of the run.
+        empty_since: Time at which the run started or last lost its only enabled worker.
+        active: Active workers, in join order.
+        preparing: Workers that are compiling kernels or loading data, by name.
+        last_preparing: Time of the latest heartbeat of any preparing worker.
+        by_name: The active incarnation of each worker name.
+        evicted: Eviction reasons, oldest first.
+        banned: Evicted workers that were at fault and must not rejoin automatically.
+        task_seconds: Duration of each worker's last task, by name.
+        fatal_errors: Why each failed worker cannot work on this run.
+        non_finite: (step, time, stable worker name, message) of each NaN or infinite result.
+        disabled: Names of the workers that get no work. They stay active, and may rejoin.
+    """
+
+    spec: Spec = field(repr=False)
+    journal: Journal
+    empty_since: float
+    active: dict[Peer, Worker] = field(default_factory=dict)
+    preparing: dict[str, Preparation] = field(default_factory=dict)
+    last_preparing: float = 0.0
+    by_name: dict[str, Peer] = field(default_factory=dict)
+    evicted: dict[Peer, str] = field(default_factory=dict)
+    banned: set[Peer] = field(default_factory=set)
+    task_seconds: dict[str, float] = field(default_factory=dict)
+    fatal_errors: dict[Peer, str] = field(default_factory=dict)
+    non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
+    disabled: set[str] = field(default_factory=set)
+
+    @property
+    def enabled(self) -> list[Worker]:
+        """The active workers that are not disabled, in join order."""
+        return [worker for peer, worker in self.active.items() if peer.name not in self.disabled]
+
+    @property
+    def enabled_count(self) -> int:
+        """The length of `enabled`, without visiting every worker."""
+        return len(self.active) - sum(name in self.by_name for name in self.disabled)
+
+    def is_disabled(self, worker: Worker) -> bool:
+        """Return True if an operator has disabled a worker's name."""
+        return worker.id.name in self.disabled
+
+    def disable(self, name: str, now: float) -> None:
+        """Mark a name as disabled. The caller reassigns the worker's tasks."""
+        self.disabled.add(name)
+        self.journal.record_worker("disabled", name, now)
+        if not self.enabled_count:  # only after a resume
+            self.empty_since = now
+
+    # Joining and leaving
+
+    def raise_if_evicted(self, peer: PeerId) -> None:
+        """Raise `Evicted` if this incarnation was evicted."""
+        if peer in self.evicted:
+            raise self.eviction_error(peer)
+
+    def eviction_error(self, peer: PeerId) -> Evicted:
+        """Return the error to send to an evicted worker: `Banned` if the worker was at fault."""
+        text = f"{peer.name} was evicted from run {self.spec.name} ({self.evicted[peer]})"
+        return Banned(f"{text}: restart it to rejoin") if peer in self.banned else Evicted(text)
+
+    def record_heartbeat(self, peer: PeerId, now: float) -> None:
+        """Record that a worker is alive.
+
+        Raises:
+            Evicted: This incarnation was evicted.
+        """
+        self.raise_if_evicted(peer)
+        if peer in self.active:
+            self.active[peer].mark_alive(now)
+
+    def record_preparing(self, peer: PeerId, activity: str, now: float) -> None:
+        """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
+        self.last_preparing = now
+        self.preparing = self._live_preparations(now)
+        state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
+        state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
+        if (elapsed := now - state.first_seen) >= state.notice_after:
+            state.notice_after = 2 * elapsed
+            reason = f"{state.activity} ({elapsed:.0f} s so far)"
+            self.journal.record_worker("preparing", peer.name, now, reason)
+
+    def _live_preparations(self, now: float) -> dict[str, Preparation]:
+        return {
+            name: state
+            for name, state in self.preparing.items()
+            if now - state.last_seen <= self.heartbeat_timeout
+        }
+
+    def previous_incarnation(self, peer: PeerId) -> PeerId | None:
+        """Return the active incarnation that a joining worker replaces, if any.
+
+        Raises:
+            Banned: A newer incarnation is already active.
+        """
+        other = self.by_name.get(peer.name)
+        if other is not None and other.incarnation > peer.incarnation:
+            raise Banned(f"{peer} was replaced by the later incarnation {other}")
+        return other
+
+    def add(self, worker: Worker) -> None:
+        """Register a worker that has joined."""
+        self.active[worker.id] = worker
+        self.by_name[worker.id.name] = worker.id
+        name = worker.id.name
+        self.preparing.pop(name, None)
+        rejoined = any(other.name == name for other in self.evicted)
+        self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
+
+    def remove(self, peer: PeerId, reason: str, now: float, *, ban: bool) -> Worker | None:
+        """Mark a worker as evicted and return it, or None if it was not active; see `Run.evict`."""
+        worker = self.active.pop(peer, None)
+        if worker is not None:
+            self.evicted[peer] = reason
+            del self.by_name[peer.name]
+            if reason == GRACEFUL_EXIT:
+                self.journal.record_worker("left", peer.name, now)
+            else:
+                self.journal.record_worker("evicted", peer.name, now, reason)
+            if ban:
+                self.banned.add(peer)
+            if len(self.evicted) > MAX_EVICTION_RECORDS:
+                oldest = next(iter(self.evicted))
+                del self.evicted[oldest]
+                self.banned.discard(oldest)
+            if not self.is_disabled(worker) and not self.enabled_count:
+                self.empty_since = now
+        return worker
+
+    def is_eligible(self, worker: Worker) -> bool:
+        """Return True if a worker may get regular tasks; see `eligible`."""
+        if self.is_disabled(worker):
+            return False
+        return worker.straggling is None or all(w.straggling for w in self.enabled)
+
+    def eligible(self) -> list[PeerId]:
+        """Return the enabled workers that are not stragglers, or all of them if all are."""
+        enabled = self.enabled
+        return [w.id for w in enabled if w.straggling is None] or [w.id for w in enabled]
+
+    # Failure detection
+
+    def connection_lost(self, peer: PeerId, now: float) -> None:
+        """Record that a worker's connection closed; it is evicted unless it reconnects soon."""
+        if peer in self.active:
+            self.active[peer].disconnected_at = now
+
+    def suspect(self, peer: PeerId) -> None:
+        """Shorten the heartbeat timeout of a worker whose slices have failed over."""
+        if peer in self.active:
+            self.active[peer].suspected = True
+
+    @property
+    def heartbeat_timeout(self) -> float:
+        """Seconds without any message after which a worker is evicted."""
+        return HEARTBEAT_TIMEOUT_FRACTION * self.spec.timeout
+
+    def timed_out(self, now: float) -> Iterable[tuple[PeerId, str]]:
+        """Yield the workers that are presumed dead, each with the eviction reason."""
+        interval = self.spec.heartbeat_interval
+        grace = max(MIN_DISCONNECT_GRACE, DISCONNECT_GRACE_HEARTBEATS * interval)
+        for peer, worker in list(self.active.items()):
+            closed, suspected = worker.disconnected_at, worker.suspected
+            if closed is not None and now - closed > (0 if suspected else grace):
+                yield peer, f"connection closed {now - closed:.1f} s ago, no heartbeat since"
+            elif now - worker.last_seen > (grace if suspected else self.heartbeat_timeout):
+                yield peer, f"no heartbeat for {now - worker.last_seen:.1f} s"
+
+    def waits_for(self, now: float) -> str | None:
+        """Return the "waiting for" status text of a run without enabled workers, else None."""
+        if self.enabled_count:
+            return None
+        for name, state in self._live_preparations(now).items():
+            return f"a worker: {name} is {state.activity}"
+        left = max(self._join_deadline - now, 0.0)
+        if self.active:
+            return f"an enabled worker: the run fails in {left:.0f} s unless you {self._remedy}"
+        return f"a worker: the run fails if none joins within {left:.0f} s"
+
+    # Failures that end the run
+
+    @property
+    def _remedy(self) -> str:
+        """How to give a run a worker if it has no enabled one."""
+        if self.active:
+            return f"run `paramserver runs set workers.{next(iter(self.active)).name}.enabled=true`"
+        return f"start one with `{worker_command(self.spec)}`"
+
+    @property
+    def _join_deadline(self) -> float:
+        """The time at which a run without enabled workers fails."""
+        extension = min(max(self.last_preparing - self.empty_since, 0.0), MAX_PREPARATION)
+        return self.empty_since + extension + self.spec.recovery_timeout
+
+    def no_workers_error(self, now: float) -> str | None:
+        """Return an error message if the run has had no worker for `recovery_timeout` seconds."""
+        if now <= self._join_deadline or self.enabled_count:
+            return None
+        latest = {peer.name: reason for peer, reason in self.evicted.items()}
+        latest |= {name: f"still {state.activity}" for name, state in self.preparing.items()}
+        latest |= {peer.name: "disabled" for peer in self.active}
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
+        waited = self._join_deadline - self.empty_since
+        return (
+            f"no worker for {waited:.0f} s ({reasons or 'none ever joined'}): "
+            f"{self._remedy}, or raise cluster.recovery_timeout"
+        )
+
+    def record_fatal_error(self, peer: PeerId, reason: str) -> str | None:
+        """Record why an evicted worker cannot work; return an error message if the run must fail.
+
+        Other workers may still be loading their data, so the run fails only after as many workers
+        as it started with have reported a fatal error.
+        """
+        self.fatal_errors[peer] = reason
+        names = {other.name for other in self.fatal_errors}  # a restarted worker counts once
+        if self.active or len(names) < max(self.spec.workers, self.spec.min_workers):
+            return None
+        reasons = "; ".join(f"{other.name}: {why}" for other, why in self.fatal_errors.items())
+        return f"no worker can work on this run: {reasons}"
+
+    def record_non_finite(
+        self, worker: Worker, reason: str, statistics: Statistics, now: float
+    ) -> str | None:
+        """Record a NaN or infinite result; return an error message if training has diverged.
+
+        Training has diverged if another worker recently had such a result, or if this is the only
+        worker. A restart of the same worker does not count as another: its device may be faulty.
+        """
+        step = statistics.steps
+        rate = learning_rate_setting(self.spec, pretraining=statistics.pretrained is not None)
+        name, message = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
+        others = [
+            text
+            for at_step, at_time, other, text in self.non_finite
+            if step - at_step <= DIVERGENCE_WINDOW and (other != name or worker.joined_at < at_time)
+        ]
+        self.non_finite.append((step, now, name, message))
+        alone = self.spec.min_workers == 1 and all(other is worker for other in self.enabled)
+        if not others and not alone:
+            return None
+        return (
+            f"training diverged at step {step}: {'; '.join([*others, message])}: lower "
+            f"{rate}, or check the data for out-of-range values"
+        )

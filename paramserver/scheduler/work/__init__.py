@@ -1,0 +1,11 @@
+"""How the scheduler divides a run's examples among its workers, and tracks what is done.
+
+These modules do no I/O. They do not decide which phase a run is in or which worker has failed; see
+`paramserver.scheduler.machine` and `paramserver.scheduler.state.workers`.
+
+    step          BSP: assigns windows of steps, and closes committed steps; start reading here
+    balancing     BSP: divides a step's microbatches among workers by their speed
+    ranges        SSP, ASP and DiLoCo: assigns ranges of an epoch's examples
+    staleness     SSP: holds back the workers that are too far ahead
+    evaluation    divides a validation or test pass into ranges
+"""

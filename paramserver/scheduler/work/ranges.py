@@ -1,0 +1,320 @@
+"""SSP and ASP training: assigns ranges of an epoch's permutation to workers.
+
+An assignment belongs to one incarnation of a worker. It never expires: only eviction revokes it.
+The unfinished part is reassigned once every primary has fenced off that incarnation, so each
+example is counted exactly once.
+
+A disabled worker needs no fencing: its assignment ends with its next report of a push, and it pushes
+again only after the reply to that report.
+
+A worker computes one minibatch ahead of its pushes. To do so across the end of an assignment, it
+reserves the next one. In DiLoCo it reserves many, because it reports examples only a round after
+training them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+from paramserver.base.histogram import Count
+from paramserver.base.spans import Span
+from paramserver.errors import BadMessage
+from paramserver.scheduler.messages import AssignedRange, SyncProgress, TrainRange
+from paramserver.scheduler.state.records import Assignment, MetricSums, Worker
+from paramserver.scheduler.state.serialization import Peer, Spec
+from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.work.staleness import StalenessBound
+
+MAX_ASSIGNMENT_PUSHES = 32
+MAX_RESERVED = 1024
+TARGET_ASSIGNMENT_SECONDS = 1.0
+"""Intended duration of an assignment. It is short because other workers may have to wait for it."""
+
+
+@dataclass(slots=True)
+class Epoch:
+    """An SSP or ASP epoch in progress.
+
+    Attributes:
+        assigned: Positions below this one have been assigned at least once.
+        sums: Metrics of the examples that are done.
+    """
+
+    assigned: Count = 0
+    sums: MetricSums = field(default_factory=MetricSums)
+
+
+@dataclass
+class EpochQueue:
+    """The examples of an SSP or ASP run that remain to be assigned.
+
+    Attributes:
+        next_epoch: First epoch that has not been assigned completely.
+        epochs: Epochs in progress, by number.
+        requeued: Unfinished (epoch, range) pairs from assignments that ended early.
+    """
+
+    next_epoch: Count = 0
+    epochs: dict[Count, Epoch] = field(default_factory=dict)
+    requeued: deque[tuple[Count, Span]] = field(default_factory=deque)
+
+    def check(self, examples: int, epochs_done: int) -> None:
+        """Verify that every assigned example is either done or requeued, as in a checkpoint.
+
+        Args:
+            examples: Examples per epoch.
+            epochs_done: Number of completed epochs.
+
+        Raises:
+            ValueError: The queue is inconsistent, so the run would never finish.
+        """
+        requeued = Counter[int]()
+        for number, span in self.requeued:
+            if not 0 <= span.start < span.stop <= examples:
+                raise ValueError(f"range {span.start} to {span.stop} is empty or outside the epoch")
+            requeued[number] += len(span)
+        for number, epoch in self.epochs.items():
+            past = number < self.next_epoch
+            valid = epoch.assigned == examples if past else epoch.assigned < examples
+            accounted = epoch.sums.examples + requeued.pop(number, 0)
+            if number > self.next_epoch or not valid or epoch.assigned != accounted:
+                raise ValueError(f"the example counts of epoch {number} are inconsistent")
+        unfinished = sum(number < self.next_epoch for number in self.epochs)
+        if requeued or epochs_done != self.next_epoch - unfinished:
+            raise ValueError("the completed epochs do not match the assigned epochs")
+
+
+@dataclass
+class RangeAssigner:
+    """Grants and revokes the assignments of a run.
+
+    Attributes:
+        spec: The run's spec.
+        bound: Steps of the workers that hold a training assignment.
+        granted: Number of assignments granted so far, for training and evaluation.
+        queue: Examples that remain to be assigned.
+        withheld: Assignments of evicted workers that are not fenced off yet, each with the number of
+            pushes that the worker reported.
+        due: In DiLoCo, the number of the newest synchronization that any worker has begun.
+    """
+
+    spec: Spec = field(repr=False)
+    bound: StalenessBound
+    granted: int = 0
+    queue: EpochQueue = field(default_factory=EpochQueue)
+    withheld: dict[Peer, tuple[Assignment, int]] = field(default_factory=dict)
+    due: int = 0
+
+    def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Assignment:
+        """Create an assignment with a unique number."""
+        self.granted += 1
+        return Assignment(self.granted, epoch, span, span.start, evaluate)
+
+    def task_for(
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics, *, stopping: bool
+    ) -> TrainRange | None:
+        """Return the rest of a worker's assignment, granting a new one if it has none.
+
+        Args:
+            worker: The idle worker.
+            stride: Examples per push.
+            workers: Number of active workers.
+            statistics: The run's statistics.
+            stopping: If True, no new assignment is granted.
+
+        Returns:
+            The range to train on, or None if nothing can be assigned now.
+        """
+        assignment = worker.assignment
+        if assignment is None or assignment.evaluate:  # another worker finished that evaluation
+            work = None if stopping else self._next_range(worker, stride, workers, statistics)
+            if work is None:
+                return None
+            assignment = worker.assignment = self.grant(*work)
+            self._enter(worker)
+        return _train_range(assignment, stride, worker.step, statistics)
+
+    def _enter(self, worker: Worker) -> None:
+        """Start a worker no earlier than the slowest other one, so that lag does not accumulate."""
+        worker.step = max(worker.step, self.bound.min_step or 0)
+        self.bound.enter(worker.step)
+
+    def reserve(
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics
+    ) -> TrainRange | None:
+        """Return the range that follows a worker's training assignment, reserving one if it has none.
+
+        Requeued ranges and the last pushes of an epoch are not reserved: they go to whichever worker
+        is idle first, so that none waits for examples that a slower one has not even started. Nor
+        does an SSP worker that holds back all others reserve: its next assignment starts at their step,
+        with new weights. The arguments are those of `task_for`.
+        """
+        assignment, queue = worker.assignment, self.queue
+        if assignment is None or assignment.evaluate:
+            return None
+        step = worker.step + math.ceil(len(assignment.remaining) / stride)
+        if not worker.reserved:
+            if self.spec.table.consistency == "ssp" and self.bound.only_one_before(step):
+                return None
+            unassigned = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+            if queue.requeued or unassigned <= (workers - 1) * stride:
+                return None
+            if (work := self._next_range(worker, stride, workers, statistics)) is None:
+                return None
+            worker.reserved.append(self.grant(*work))
+        return _train_range(worker.reserved[0], stride, step, statistics)
+
+    def extend(
+        self,
+        worker: Worker,
+        progress: SyncProgress,
+        batch_size: int,
+        workers: int,
+        statistics: Statistics,
+        *,
+        stopping: bool,
+    ) -> tuple[list[AssignedRange], bool]:
+        """Reserve the minibatches that a DiLoCo worker asks for, unless an earlier reply was lost.
+
+        Returns:
+            The assignments that the worker does not know, and True if there is none to give it now.
+        """
+        held = worker.training  # even the first is new if the worker has reported all that it knows
+        new = [x for x in held if x.number > progress.known]
+        drained = stopping or not held or len(held) > MAX_RESERVED
+        if progress.wanted and not new and not drained:
+            wanted, queue = progress.wanted, self.queue
+            if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
+                # Assignments shrink toward a barrier, so that the workers reach it together.
+                assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
+                unassigned = self.spec.examples_in(queue.next_epoch) - assigned
+                wanted = min(wanted, unassigned // (workers * batch_size))
+            work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
+            new, drained = ([], True) if work is None else ([self.grant(*work)], False)
+            worker.reserved += new
+        return [AssignedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
+
+    def _next_range(
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics, pushes: int = 0
+    ) -> tuple[int, Span] | None:
+        """Return the next (epoch, range) for a worker, or None if there is none now.
+
+        Requeued ranges go first. A new range is a whole number of pushes, and a single push until
+        the worker's speed is known. Epochs must not overlap if the run validates, which needs the
+        weights at the end of an epoch, or if the next epoch starts a new pretraining stage.
+        """
+        queue, examples, number = self.queue, self.spec.examples, self.queue.next_epoch
+        if queue.requeued:
+            return queue.requeued.popleft()
+        blocked = statistics.epochs_done < number and (
+            self.spec.validation_examples > 0 or statistics.starts_new_stage(number)
+        )
+        if number >= self.spec.epochs or blocked:
+            return None
+        epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
+        if epoch.assigned >= (limit := self.spec.examples_in(number)):
+            return None
+        by_share = examples // (8 * workers * stride)
+        by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
+        pushes = pushes or max(min(by_share, by_time, MAX_ASSIGNMENT_PUSHES), 1)
+        start = epoch.assigned
+        epoch.assigned = min(start + pushes * stride, limit)
+        if epoch.assigned == examples:
+            queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
+        return number, Span(start, epoch.assigned)
+
+    def record(
+        self,
+        worker: Worker,
+        number: int,
+        position: int,
+        sums: MetricSums,
+        statistics: Statistics,
+        now: float,
+    ) -> Assignment | None:
+        """Record that a worker advanced assignment `number` to `position` with one push.
+
+        Returns:
+            The assignment, or None if the report is a duplicate or the assignment has ended.
+
+        Raises:
+            BadMessage: The position or the number of examples does not match the assignment.
+        """
+        assignment = worker.assignment
+        if assignment is None or assignment.number != number or position <= assignment.position:
+            return None
+        if position > assignment.span.stop or position - assignment.position != sums.examples:
+            raise BadMessage(f"reported position {position} does not match {assignment}")
+        assignment.position = position
+        worker.pushes += 1
+        self.bound.advance(worker.step)
+        worker.step += 1
+        worker.examples += sums.examples
+        statistics.count_step(sums, sums.examples, now)
+        if self.spec.table.consistency == "asp" and self.spec.diloco is None:
+            statistics.staleness.add(worker.step - (self.bound.min_step or 0))
+        self.queue.epochs[assignment.epoch].sums.add(sums)
+        return assignment
+
+    def pop_finished_epochs(self) -> list[MetricSums]:
+        """Remove completed epochs and return their metrics; an epoch waits for all earlier ones."""
+        epochs, finished = self.queue.epochs, []
+        while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples_in(min(epochs)):
+            self.queue.next_epoch = max(self.queue.next_epoch, min(epochs) + 1)  # if cut short
+            finished.append(epochs.pop(min(epochs)).sums)
+        return finished
+
+    def finish(self, worker: Worker) -> None:
+        """End a worker's completed assignment, and continue with the reserved one if there is one."""
+        if not worker.reserved:
+            self.release(worker)
+            return
+        worker.assignment = worker.reserved.pop(0)
+        if self.spec.table.consistency == "asp":  # in SSP, it has already pulled for its next step
+            self.bound.leave(worker.step)
+            self._enter(worker)
+
+    def release(self, worker: Worker) -> None:
+        """End a worker's assignments, if any, and requeue their unfinished training examples."""
+        assignment, worker.assignment = worker.assignment, None
+        if assignment is not None and not assignment.evaluate:
+            self.bound.leave(worker.step)
+            self.requeue(assignment)
+        self._cancel_reservation(worker)
+
+    def _cancel_reservation(self, worker: Worker) -> None:
+        while worker.reserved:
+            self.requeue(worker.reserved.pop(0))
+
+    def requeue(self, assignment: Assignment) -> None:
+        """Make the unfinished part of a training assignment available again."""
+        if assignment.remaining:
+            self.queue.requeued.append((assignment.epoch, assignment.remaining))
+
+    def withhold(self, worker: Worker) -> None:
+        """Hold back an evicted worker's assignment until every primary has fenced off the worker."""
+        self._cancel_reservation(worker)
+        assignment, worker.assignment = worker.assignment, None
+        if assignment is not None:
+            self.withheld[worker.id] = (assignment, worker.pushes)
+            if not assignment.evaluate:
+                self.bound.leave(worker.step)
+
+    def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
+        """Return the queue as if all assignments ended now. It shares its epochs with `self`."""
+        held = [
+            x for worker in workers for x in (worker.assignment, *worker.reserved) if x is not None
+        ]
+        held += [x for x, _ in self.withheld.values()]
+        ranges = [(x.epoch, x.remaining) for x in held if not x.evaluate and x.remaining]
+        ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))
+        return replace(self.queue, requeued=deque(ranges))
+
+
+def _train_range(work: Assignment, stride: int, step: int, statistics: Statistics) -> TrainRange:
+    """Return the task that trains on the unreported part of an assignment, starting at `step`."""
+    start, stop = work.position, work.span.stop
+    return TrainRange(work.number, work.epoch, start, stop, stride, step, statistics.fixed_rate)

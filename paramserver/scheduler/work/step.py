@@ -1,0 +1,396 @@
+"""BSP training: assigns windows of steps ahead of the workers, and closes committed steps.
+
+The scheduler is not on the path of a step. Workers train through their windows by exchanging
+gradients and weights with the shards, and report in the background. The shards ignore duplicates,
+so reassigning microbatches can waste work but never changes the result. Nor does the scheduler
+track shard failovers: a worker resends its push until the step is committed. See
+`docs/concepts/scaling.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from statistics import median_low
+
+from paramserver.base.identity import PeerId
+from paramserver.base.spans import Span
+from paramserver.base.timing import report_interval
+from paramserver.config.spec.window import Window
+from paramserver.errors import BadMessage
+from paramserver.scheduler.advice import microbatches_setting
+from paramserver.scheduler.messages import AssignedWindow, Speed, StepPlan
+from paramserver.scheduler.state.journal import Journal
+from paramserver.scheduler.state.records import MetricSums, Worker
+from paramserver.scheduler.state.serialization import Peer, Spec
+from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.state.workers import Workers
+from paramserver.scheduler.work.balancing import Shares, balance
+
+LOOKAHEAD_REPORTS = 3
+"""Steps are assigned this many report intervals ahead, so that one late report stalls nobody."""
+MAX_LOOKAHEAD = 512
+"""Maximum number of steps that are assigned ahead."""
+MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
+"""Waiting workers take over microbatches that need this long, if they are this much faster."""
+MIN_HINT_SECONDS, MIN_HINT_GAIN, HINT_AFTER_STEPS = 0.02, 0.2, 8
+"""More microbatches are suggested if one takes this long, and a step would be this much shorter,
+once an attempt has trained this many steps. Smaller microbatches are dominated by overhead.
+"""
+HINT_MICROBATCHES_PER_WORKER = 8
+
+
+@dataclass(slots=True)
+class WindowAssignment:
+    """A window, and the ranges of microbatches that each worker computes in all its steps."""
+
+    window: Window
+    ranges: dict[Peer, list[Span]] = field(default_factory=dict)
+
+    def uncovered(self) -> list[Span]:
+        """Return the ranges of microbatches that no worker has."""
+        gaps, covered, count = [], 0, self.window.microbatches
+        spans = sorted((span.start, span.stop) for own in self.ranges.values() for span in own)
+        for start, stop in [*spans, (count, count)]:
+            if covered < start:
+                gaps.append(Span(covered, start))
+            covered = stop
+        return gaps
+
+    def distribute(self, gaps: list[Span], workers: Sequence[Worker], counts: list[int]) -> None:
+        """Give each worker its count of the microbatches in `gaps`, which this consumes."""
+        for worker, count in zip(workers, counts, strict=True):
+            if count:
+                worker.plan += 1
+                worker.step = min(worker.step, self.window.step)  # it has yet to report these
+            while count:
+                start, stop = gaps[0].start, min(gaps[0].start + count, gaps[0].stop)
+                self.ranges.setdefault(worker.id, []).append(Span(start, stop))
+                gaps[:1] = [Span(stop, gaps[0].stop)] if stop < gaps[0].stop else []
+                count -= stop - start
+
+
+@dataclass
+class BspSteps:
+    """Progress of a BSP run: the closed steps, and the windows that are assigned beyond them.
+
+    Attributes:
+        spec: The run's spec.
+        microbatches: Microbatches per step in new windows.
+        number: The first step that is not closed.
+        committed: All steps before this one are committed on every slice.
+        first: The first step of this attempt.
+        epoch: Epoch of step `number`.
+        position: Examples of this epoch that closed steps have covered.
+        epoch_sums: Metrics of those examples.
+        last_sums: Metrics of the last closed step.
+        last_stop: End position of the last closed step's minibatch.
+        assignments: The windows that have open steps, in order.
+        results: Metrics of the open steps' microbatches, by step and microbatch.
+        rates: The learning rates that workers have reported for open steps, by step.
+        hinted: Whether the journal has suggested more microbatches.
+        learning_rate: The operator's learning rate for new windows, or None.
+    """
+
+    spec: Spec = field(repr=False)
+    microbatches: int
+    number: int = 0
+    committed: int = 0
+    first: int = 0
+    epoch: int = 0
+    position: int = 0
+    epoch_sums: MetricSums = field(default_factory=MetricSums)
+    last_sums: MetricSums = field(default_factory=MetricSums)
+    last_stop: int = 0
+    assignments: list[WindowAssignment] = field(default_factory=list)
+    results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
+    rates: dict[int, float] = field(default_factory=dict)
+    hinted: bool = False
+    learning_rate: float | None = None
+
+    @property
+    def horizon(self) -> int:
+        """The first step that is not assigned. No slice can be past it."""
+        return self.assignments[-1].window.end if self.assignments else self.number
+
+    @property
+    def at_limit(self) -> bool:
+        """True if `RunSpec.max_steps` steps are closed."""
+        return self.spec.max_steps is not None and self.number >= self.spec.max_steps
+
+    @property
+    def next_rate(self) -> float | None:
+        """The operator's learning rate for step `number`, or None."""
+        return self.assignments[0].window.learning_rate if self.assignments else self.learning_rate
+
+    # Assigning
+
+    def extend(self, stride: int, workers: Workers, now: float, pace: Worker | None = None) -> bool:
+        """Assign more steps if few are left; return True if any were assigned.
+
+        Windows end where the workers must wait for the scheduler: at a validation, after the last
+        epoch or step, and after every step of a solver.
+
+        Args:
+            stride: Examples per step.
+            workers: The run's workers.
+            now: Current time in seconds.
+            pace: A worker whose progress and speed show how many steps are needed.
+        """
+        current, ahead = self.committed, 0
+        if pace is not None:
+            current = max(current, min(pace.step, self.committed + 1))
+        # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
+        if pace is not None and pace.speed is not None and pace.speed.step > 0:
+            seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
+            # Doubling from the start limits the steps that are assigned by the first estimates.
+            ahead = int(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
+        needed = self.number + 1 if self.spec.uses_solver else current + 2
+        if self.horizon >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
+            return False
+        target, before = needed + (0 if self.spec.uses_solver else ahead), self.horizon
+        target = min(target, self.spec.max_steps or target)
+        while self.horizon < target and (following := self._next_position()) is not None:
+            epoch, start = following
+            self._adapt_microbatches(stride, workers, now)
+            stop = min(start + (target - self.horizon) * stride, self.spec.examples)
+            window = Window(
+                self.horizon, epoch, start, stop, stride, self.microbatches, self.learning_rate
+            )
+            assignment = WindowAssignment(window)
+            self._cover(assignment, self._candidates(workers))
+            self.assignments.append(assignment)
+        return self.horizon > before
+
+    def _next_position(self) -> tuple[int, int] | None:
+        """Return the (epoch, position) at the horizon, or None if no step may be assigned there."""
+        if not self.assignments:
+            return self.epoch, self.position
+        spec, last = self.spec, self.assignments[-1].window
+        if last.stop < spec.examples:
+            return last.epoch, last.stop
+        validates = spec.validation_examples > 0 and last.epoch >= spec.pretraining_epochs
+        return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
+
+    def _candidates(self, workers: Workers) -> list[Worker]:
+        """Return the workers that may get microbatches; a late one must be measured first."""
+        eligible = [workers.active[peer] for peer in workers.eligible()]
+        return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
+
+    def _cover(self, assignment: WindowAssignment, candidates: Sequence[Worker]) -> None:
+        """Assign a window's uncovered microbatches by speed, if there are any candidates."""
+        if candidates and (gaps := assignment.uncovered()):
+            window = assignment.window
+            shares = _shares(candidates, sum(map(len, gaps)), window.stride / window.microbatches)
+            assignment.distribute(gaps, candidates, shares.counts)
+
+    def _adapt_microbatches(self, stride: int, workers: Workers, now: float) -> None:
+        """Add microbatches for workers that joined, or suggest more of them for unequal workers."""
+        live = [w for w in self._candidates(workers) if w.speed is not None and not w.is_doubtful]
+        count, limit = self.microbatches, stride // self.spec.local_steps
+        grows = self.spec.elastic_microbatches and count < min(len(live), limit)
+        hints = not self.hinted and 1 < len(live) <= count < limit
+        if not grows and not (hints and self.number - self.first >= HINT_AFTER_STEPS):
+            return
+        current = _shares(live, count, stride / count)
+        if grows:
+            more = min(len(live), limit)
+            grown = _shares(live, more, stride / more)
+            if grown.seconds <= current.seconds and _used(grown) > _used(current):
+                self.microbatches = more
+                message = (
+                    f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
+                    f"on; set {microbatches_setting(self.spec)} for bit-identical results"
+                )
+                workers.journal.record_microbatches(more, message, now)
+            return
+        more = min(1 << (HINT_MICROBATCHES_PER_WORKER * len(live) - 1).bit_length(), limit)
+        finer = _shares(live, more, stride / more).seconds
+        fastest = min(w.speed.example for w in live if w.speed is not None) * stride / count
+        gains = more > count and finer <= (1 - MIN_HINT_GAIN) * current.seconds
+        if gains and fastest >= MIN_HINT_SECONDS:
+            self.hinted = True
+            message = (
+                f"the workers' speeds differ: {microbatches_setting(self.spec, more)} would shorten "
+                f"a step by up to {100 * (1 - finer / current.seconds):.0f} %"
+            )
+            workers.journal.record_microbatches(count, message, now)
+
+    def has_work(self, peer: PeerId) -> bool:
+        """Return True if a worker has microbatches in an open step."""
+        return any(peer in assignment.ranges for assignment in self.assignments)
+
+    def plan_for(self, worker: Worker, workers: Workers) -> StepPlan:
+        """Return a worker's part of the open steps."""
+        windows = [
+            AssignedWindow(item.window, [(span.start, span.stop) for span in own])
+            for item in self.assignments
+            if (own := item.ranges.get(worker.id))
+        ]
+        return StepPlan(worker.plan, self.number, windows, report_interval(len(workers.active)))
+
+    # Reassigning
+
+    def reclaim(self, worker: Worker, workers: Workers) -> None:
+        """Reassign a worker's microbatches; it gets new ones only after it is measured again."""
+        worker.plan += 1
+        worker.speed = None
+        for assignment in self.assignments:
+            assignment.ranges.pop(worker.id, None)
+        self.cover(workers)
+
+    def admit(self, worker: Worker, workers: Workers) -> bool:
+        """Give a newly measured worker its share of the windows that no other worker has reached.
+
+        Returns:
+            True if it got any microbatches.
+        """
+        candidates = self._candidates(workers)
+        others = [other for other in candidates if other is not worker]
+        if self.has_work(worker.id) or len(others) in (0, len(candidates)):
+            return False
+        reached, position = max(other.step for other in others), candidates.index(worker)
+        for assignment in self.assignments:
+            window = assignment.window
+            shares = _shares(candidates, window.microbatches, window.stride / window.microbatches)
+            if window.step > reached and shares.counts[position]:
+                for peer in assignment.ranges:
+                    workers.active[peer].plan += 1
+                assignment.ranges.clear()
+                assignment.distribute(assignment.uncovered(), candidates, shares.counts)
+        return self.has_work(worker.id)
+
+    def cover(self, workers: Workers) -> None:
+        """Assign all microbatches of open steps that have no worker."""
+        candidates = self._candidates(workers)
+        for assignment in self.assignments:
+            self._cover(assignment, candidates)
+
+    def should_take_over(self, worker: Worker, remaining: float, workers: Workers) -> bool:
+        """Return True if the others would finish a worker's microbatches much sooner than it.
+
+        This is a backup task (Dean and Ghemawat 2004; Dean et al. 2012, Sandblaster).
+
+        Args:
+            worker: A worker that is computing.
+            remaining: The seconds that it expects to need until its push.
+            workers: The run's workers.
+        """
+        if remaining < MIN_TAKEOVER_SECONDS or (item := self._assignment(worker.step)) is None:
+            return False
+        count = sum(map(len, item.ranges.get(worker.id, ())))
+        waiting = [
+            other
+            for other in workers.enabled
+            if other.assigned_at is None and other.speed is not None and other.straggling is None
+            if not other.is_doubtful and (other.step >= worker.step or other.id not in item.ranges)
+        ]
+        if not count or not waiting:
+            return False
+        shares = _shares(waiting, count, item.window.stride / item.window.microbatches)
+        return remaining > MIN_TAKEOVER_SPEEDUP * shares.seconds
+
+    # Closing
+
+    def _assignment(self, step: int) -> WindowAssignment | None:
+        """Return the assignment that contains `step`, or None if that step is not open."""
+        if step < self.number:
+            return None
+        return next((item for item in self.assignments if step < item.window.end), None)
+
+    def record(
+        self, worker: Worker, step: int, index: int, sums: MetricSums, rate: float | None = None
+    ) -> None:
+        """Record a microbatch's metrics and learning rate. Duplicates and closed steps are ignored.
+
+        Raises:
+            BadMessage: The step has no microbatch with that index and size.
+        """
+        if step < self.number:
+            return
+        item = self._assignment(step)
+        exists = item is not None and 0 <= index < item.window.microbatches
+        if item is None or not exists or sums.examples != len(item.window.microbatch(step, index)):
+            raise BadMessage(f"step {step} has no microbatch {index} with {sums.examples} examples")
+        if self.results.setdefault(step, {}).setdefault(index, sums) is sums:
+            worker.examples += sums.examples
+        if rate is not None:
+            self.rates.setdefault(step, rate)
+
+    def record_committed(self, committed: int) -> None:
+        """Record that the shards have committed all steps before `committed`.
+
+        Raises:
+            BadMessage: That step was never assigned.
+        """
+        if committed > self.horizon:
+            raise BadMessage(f"step {committed - 1} was reported as committed, but is not assigned")
+        self.committed = max(self.committed, committed)
+
+    def can_close(self, workers: Workers) -> bool:
+        """Return True if step `number` is committed and no more of its metrics will arrive.
+
+        Metrics that a dead worker had not reported are lost, because the weights have moved on. A
+        solver needs them all, and keeps the weights until they are recomputed.
+        """
+        if self.number >= self.committed:
+            return False
+        item = self.assignments[0]
+        if len(self.results.get(self.number, ())) == item.window.microbatches:
+            return True
+        return not self.spec.uses_solver and all(
+            workers.active[peer].step > self.number for peer in item.ranges
+        )
+
+    def close(self, statistics: Statistics, journal: Journal, now: float) -> None:
+        """Count step `number`, which the shards have committed, and advance to the next."""
+        window, by_index = self.assignments[0].window, self.results.pop(self.number, {})
+        minibatch = window.minibatch(self.number)
+        results = [by_index[index] for index in sorted(by_index)]
+        self.last_sums, self.last_stop = MetricSums(), minibatch.stop
+        self.last_sums.add(*results)
+        self.epoch_sums.add(*results)
+        statistics.reported_rate = self.rates.pop(self.number, statistics.reported_rate)
+        statistics.stride = window.stride
+        statistics.count_step(self.last_sums, len(minibatch), now)
+        statistics.pushes[0] += window.microbatches
+        statistics.staleness.add(0)
+        self.number += 1
+        self.committed = max(self.committed, self.number)
+        if self.number == window.end:
+            del self.assignments[0]
+            statistics.fixed_rate = self.next_rate
+        if self.spec.uses_solver:
+            # A solver reuses minibatches, whose sizes may differ by one, so count steps instead.
+            epoch_done = statistics.steps % -(-self.spec.examples // self.spec.batch_size) == 0
+        else:
+            self.advance_minibatch()
+            epoch_done = self.position == 0
+        if epoch_done:
+            statistics.count_epoch(self.epoch_sums, journal, now)
+            self.epoch_sums = MetricSums()
+        elif self.at_limit:
+            statistics.report_epoch(self.epoch + 1, self.epoch_sums, journal, now)
+
+    def advance_minibatch(self) -> None:
+        """Move past the last closed step's minibatch, wrapping around to the next epoch."""
+        self.position = self.last_stop
+        if self.position >= self.spec.examples:
+            self.position = 0
+            self.epoch += 1
+
+    def loss_of(self, step: int) -> tuple[int, float] | None:
+        """Return (examples, loss sum) of `step` if it is the last closed step, else None."""
+        return (self.last_sums.examples, self.last_sums.loss) if step == self.number - 1 else None
+
+
+def _shares(workers: Iterable[Worker], microbatches: int, examples: float) -> Shares:
+    """Balance microbatches over workers; one without a warm estimate counts as the median."""
+    speeds = [worker.speed for worker in workers]
+    known = [speed for speed in speeds if speed is not None]
+    typical = median_low([speed for speed in known if speed.warm] or known or [Speed()])
+    return balance([s if s and s.warm else typical for s in speeds], microbatches, examples)
+
+
+def _used(shares: Shares) -> int:
+    return sum(map(bool, shares.counts))
