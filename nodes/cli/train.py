@@ -18,6 +18,7 @@ from nodes.builtin.inference.metrics_text import (
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.cli import options
+from nodes.run.options import check_no_counts
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
@@ -109,6 +110,7 @@ def train(
         else:
             config = load_recipe(str(recipe), sets=sets, flags=flags).config
         given.check_shards(config)
+        check_no_counts(flags, config, given.join)
         session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)
         if not detach:
             command.run(session, lambda: session.prepare(config), linger=config.status.linger)

@@ -43,6 +43,28 @@ def expand_ranges(flags: Mapping[str, object]) -> dict[str, object]:
     return expanded
 
 
+def check_no_counts(flags: Mapping[str, object], settings: RunSettings, join: str | None) -> None:
+    """Refuse a number of peers to start if a recipe trains on the peers of an existing cluster.
+
+    Args:
+        flags: The values of the user's options or keyword arguments, by key. A number in the recipe
+            itself is allowed, so that the same recipe also trains on local peers.
+        settings: The run's settings.
+        join: The address of the cluster's coordinator, if the user gave one.
+
+    Raises:
+        UserError: The run joins a cluster, so the number would be ignored.
+    """
+    if join is None and settings.cluster.zookeeper.address is None:
+        return
+    for option in ("peers", "workers", "shards"):
+        if flags.get(PEER_KEYS[option]) is not None:
+            raise UserError(
+                f"--{option} starts a new cluster: with --join or --zookeeper, choose the number of "
+                "workers with cluster.min_workers and cluster.max_workers"
+            )
+
+
 def to_options(values: Mapping[str, object]) -> list[str]:
     """Return the words of a command line.
 

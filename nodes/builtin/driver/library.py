@@ -21,6 +21,7 @@ from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe
 from nodes.run.locations import parse_path
+from nodes.run.options import check_no_counts
 from nodes.run.remote_output import open_run
 from nodes.run.session import record_outcome
 from nodes.run.session_thread import Callback, SessionRun, reraise_signal, run_in_thread
@@ -213,6 +214,7 @@ class Runner:
             given = self._recipe, self._data, self._model, self._flags
             self._data = None  # the files replace it
             with open_recipe(self._caller, *given, session.directory, session.track_file) as loaded:
+                check_no_counts(self._flags, loaded[0], self._join)
                 session.prepare(*loaded)
             shown = open_progress(ProgressMode.AUTO if self._progress else ProgressMode.NONE)
             self._ready = SessionRun(session, shown, self._callbacks), stack.pop_all()

@@ -49,6 +49,14 @@ def test_train_and_run_combine_options_alike(
     assert expected in fails(2, command, "--json", *options.split(), subject, cwd=tmp_path)
 
 
+@pytest.mark.parametrize("count", ["--peers=2", "--workers=2:4"])
+@pytest.mark.parametrize("cluster", ["--join=127.0.0.1:1", "--zookeeper=127.0.0.1:1"])
+def test_train_refuses_to_start_peers_in_an_existing_cluster(
+    tmp_path: Path, count: str, cluster: str
+) -> None:
+    assert "cluster.min_workers" in fails(2, "train", "iris", count, cluster, cwd=tmp_path)
+
+
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 import nodes
+import paramserver
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver import library
 from nodes.builtin.driver.arguments import _as_document
@@ -157,3 +158,8 @@ def test_data_frames_are_trained_on_as_files(
     ):
         with pytest.raises(DataError, match=message):
             nodes.train(data, progress=False)
+
+
+def test_peers_are_refused_in_an_existing_cluster(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"cluster\.min_workers"):
+        paramserver.train("iris", peers=2, join="127.0.0.1:1", output=tmp_path / "run")
