@@ -18,10 +18,10 @@ from nodes.builtin.planning.variants import find_variants
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli import options
-from nodes.run.options import to_options
 from nodes.run.peers import peer_config
 from paramserver.base.loop import run_loop
 from paramserver.cli.options import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster
+from paramserver.config.layers import to_options
 from paramserver.config.secrets import read_secret
 from paramserver.errors import NotReady, UserError
 from paramserver.monitor.planning.timings import Link

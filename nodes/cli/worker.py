@@ -16,6 +16,7 @@ from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import CLUSTER_PANEL, Lifeline, PeerOptions
 from paramserver.cli.signals import exit_by_signal
+from paramserver.config.layers import to_options
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import UserError
@@ -106,8 +107,6 @@ def worker(
 
     kind = "peer" if "shard" in role_set else "worker"
     if selects_all(device_config.select):
-        from nodes.run.options import to_options  # slow to import
-
         cluster = {"--join": join, "--zookeeper": options.zookeeper, "--insecure": options.insecure}
         files = {"--secret-file": options.secret_file, "--config": options.config}
         others = {"--roles": roles, "--set": options.set_, "--verbose": options.verbose}
@@ -141,18 +140,12 @@ def worker_commands(
         config: The shared configuration. Its fixed ports are the first of consecutive ones.
         common: The options that all workers share.
     """
-    commands = {}
+    commands, ports = {}, {"cluster.port": config.cluster.port, "status.port": config.status.port}
     for i, info in enumerate(devices):
-        name = f"{prefix}-{info.type}{i}"
-        ports = {"cluster.port": config.cluster.port, "status.port": config.status.port}
-        commands[name] = [
-            "worker",
-            *common,
-            *("--name", name),
-            f"--device={'numpy' if info.type == 'numpy' else info.index}",
-            f"--set=cluster.host={config.cluster.host}",
-            *(f"--set={key}={port + i}" for key, port in ports.items() if port),
-        ]
+        name, device = f"{prefix}-{info.type}{i}", "numpy" if info.type == "numpy" else info.index
+        own = {"--name": name, "--device": device, "cluster.host": config.cluster.host}
+        own |= {key: port + i for key, port in ports.items() if port}
+        commands[name] = ["worker", *common, *to_options(own)]
     return commands
 
 

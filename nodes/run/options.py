@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 
 from nodes.run.settings import AUTH_FILE, RunSettings
-from paramserver.config.documents import toml_value
+from paramserver.config.layers import to_options
 from paramserver.config.sections import ClusterConfig, Section
 from paramserver.errors import UserError
 
@@ -63,28 +63,6 @@ def check_no_counts(flags: Mapping[str, object], settings: RunSettings, join: st
                 f"--{option} starts a new cluster: with --join or --zookeeper, choose the number of "
                 "workers with cluster.min_workers and cluster.max_workers"
             )
-
-
-def to_options(values: Mapping[str, object]) -> list[str]:
-    """Return the words of a command line.
-
-    Args:
-        values: By the name of an option, such as "--join", or by a key for ``--set``, such as
-            "cluster.name". None is omitted. An option is a flag if its value is a Boolean, and is
-            repeated if it is a list.
-    """
-    words = []
-    for key, value in values.items():
-        if value is None:
-            continue
-        text = toml_value(value) if isinstance(value, bool | list | dict) else str(value)
-        if not key.startswith("--"):
-            words += ["--set", f"{key}={text}"]
-        elif isinstance(value, list):
-            words += [word for item in value for word in (key, str(item))]
-        elif value is not False:
-            words += [key] if value is True else [key, text]
-    return words
 
 
 def non_default_keys(name: str, section: Section) -> dict[str, object]:

@@ -9,11 +9,12 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.run.options import non_default_keys, to_options
+from nodes.run.options import non_default_keys
 from nodes.run.settings import RunSettings, Settings
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
 from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
+from paramserver.config.layers import to_options
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import ConfigurationError, UserError
 from paramserver.peer.launch.children import partition_cores

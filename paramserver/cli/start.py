@@ -20,6 +20,7 @@ from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import PeerOptions, without_zookeeper
 from paramserver.config.address import split_address
+from paramserver.config.layers import to_options
 from paramserver.config.secrets import create_secret_file, default_secret_file, read_secret
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import UserError
@@ -104,9 +105,9 @@ class Invitation:
         """Print the commands that join the peer at ``address``, and never the secret itself."""
         self._shown = True
         cluster, host = self._cluster, split_address(address)[0]
-        options = ["--zookeeper", self._zookeeper] if self._zookeeper else ["--join", address]
-        if cluster.name != ClusterConfig().name:
-            options += ["--set", f"cluster.name={cluster.name}"]
+        where = {"--zookeeper": self._zookeeper} if self._zookeeper else {"--join": address}
+        name = cluster.name if cluster.name != ClusterConfig().name else None
+        options = to_options({**where, "cluster.name": name})
         source = f"[{host}]" if ":" in host else host
         with contextlib.suppress(KeyError):  # a container's user may have no name
             source = f"{pwd.getpwuid(os.getuid()).pw_name}@{source}"

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
-from paramserver.config.documents import Key, dotted, leaves
+from paramserver.config.documents import Key, dotted, leaves, toml_value
 from paramserver.config.fields import annotation_at, parse_text, resembles_field
 
 PREFIX = "PARAMSERVER_"
@@ -140,3 +140,25 @@ class ConfigLayers:
             given = (self._sources[prefix].origin for prefix in prefixes if prefix in self._sources)
             origins[dotted(key)] = next(given, DEFAULT)
         return origins
+
+
+def to_options(values: Mapping[str, object]) -> list[str]:
+    """Return the words of a command line.
+
+    Args:
+        values: By the name of an option, such as "--join", or by a key for ``--set``, such as
+            "cluster.name". None is omitted. An option is a flag if its value is a Boolean, and is
+            repeated if it is a list.
+    """
+    words = []
+    for key, value in values.items():
+        if value is None:
+            continue
+        text = toml_value(value) if isinstance(value, bool | list | dict) else str(value)
+        if not key.startswith("--"):
+            words += ["--set", f"{key}={text}"]
+        elif isinstance(value, list):
+            words += [word for item in value for word in (key, str(item))]
+        elif value is not False:
+            words += [key] if value is True else [key, text]
+    return words

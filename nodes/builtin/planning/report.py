@@ -10,8 +10,8 @@ from typing import Any
 
 from nodes.builtin.planning.choice import MIN_GAIN, Option, Plan, Planner
 from nodes.builtin.planning.units import format_bandwidth, format_seconds
-from nodes.run.options import to_options
 from paramserver.base.wording import format_bytes, format_columns, pluralize
+from paramserver.config.layers import to_options
 from paramserver.monitor.planning.local_steps import ENOUGH_ROUNDS
 from paramserver.monitor.planning.throughput import Prediction
 

@@ -22,7 +22,7 @@ from nodes.frameworks.task import ScriptTask, description_of
 from nodes.run.advice import check_rounds
 from nodes.run.joined import existing_cluster
 from nodes.run.launched import LaunchedPeers, new_cluster
-from nodes.run.options import join_options, non_default_keys, resume_options, to_options
+from nodes.run.options import join_options, non_default_keys, resume_options
 from nodes.run.peers import plan_peers
 from nodes.run.resume import describe_changes, load_resume
 from nodes.run.session import Session
@@ -30,6 +30,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.runs.files import MANIFEST
 from paramserver.config.address import is_loopback, split_address
+from paramserver.config.layers import to_options
 from paramserver.config.sections import TlsConfig
 from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
 from paramserver.monitor.events.run_page import RunPage

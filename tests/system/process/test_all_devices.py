@@ -21,7 +21,8 @@ def test_each_worker_gets_its_own_name_device_and_port() -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 3)]
     commands = worker_commands(cards, "box", PeerConfig(cluster=ClusterConfig(port=7001)), [])
     assert [*commands] == ["box-gpu0", "box-gpu1"]
-    assert {"--device=3", "--set=cluster.port=7002"} <= {*commands["box-gpu1"]}
+    assert "--device 3 " in " ".join(commands["box-gpu1"])
+    assert commands["box-gpu1"][-2:] == ["--set", "cluster.port=7002"]
     assert not any("status.port" in argument for argument in commands["box-gpu1"])
 
 

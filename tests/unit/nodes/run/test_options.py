@@ -1,7 +1,8 @@
 """Settings that have become options again mean the same."""
 
-from nodes.run.options import non_default_keys, to_options
+from nodes.run.options import non_default_keys
 from nodes.run.settings import RunSettings
+from paramserver.config.layers import to_options
 from paramserver.config.loading import load
 
 
