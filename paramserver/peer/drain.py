@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LEAVE_TIMEOUT, MIN_RETRY_DELAY, POLL_INTERVAL
@@ -20,7 +20,7 @@ from paramserver.cluster.messages import DrainPeer, DrainStatus, Probe
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, handles
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.scheduler.messages import StopRun
 from paramserver.training.context import Role
@@ -28,10 +28,11 @@ from paramserver.training.context import Role
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class Drain:
     """Empties one peer. `serve` must be running for `DrainPeer` requests to complete.
 
-    Args:
+    Attributes:
         me: This peer.
         role: Its worker role, if any.
         view: The cluster map.
@@ -45,51 +46,32 @@ class Drain:
         durable: Checkpoints tables; None unless this peer is a shard with a storage.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        role: Role | None,
-        view: MapView,
-        runs: SchedulerHost,
-        pool: ConnectionPool,
-        coordinator: Coordinator,
-        maps: MapExchange,
-        *,
-        recovery_timeout: float,
-        hosts_coordinator: bool,
-        durable: DurableTables | None = None,
-    ) -> None:
-        self._me = me
-        self._role = role
-        self._view = view
-        self._runs = runs
-        self._pool = pool
-        self._coordinator = coordinator
-        self._maps = maps
-        self._durable = durable
-        self._recovery_timeout = recovery_timeout
-        self._hosts_coordinator = hosts_coordinator
-        self._requested = asyncio.Event()
-        self._working = role is not None
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
+    me: PeerId
+    role: Role | None
+    view: MapView
+    runs: SchedulerHost
+    pool: ConnectionPool
+    coordinator: Coordinator
+    maps: MapExchange
+    recovery_timeout: float
+    hosts_coordinator: bool
+    durable: DurableTables | None = None
+    _requested: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    _role_has_left: bool = field(default=False, init=False)
 
     async def serve(self) -> None:
         """Wait for an operator's request, then let this peer's role finish its work."""
         await self._requested.wait()
         log.info("draining on request: this peer gets no slices or work until it is restarted")
-        if self._role is not None:
-            await self._role.leave(self._recovery_timeout)
-        self._working = False
+        if self.role is not None:
+            await self.role.leave(self.recovery_timeout)
+        self._role_has_left = True
 
     @handles(DrainPeer)
     async def _drain(self, request: Request[DrainPeer]) -> Response:
         """Mark this peer as leaving, so that the leader replaces it, and report what is left."""
-        name, mine = self._me.name, self._coordinator.members.own_info
-        if mine is None or (request.message.name, request.message.incarnation) != self._me:
+        name, mine = self.me.name, self.coordinator.members.own_info
+        if mine is None or (request.message.name, request.message.incarnation) != self.me:
             raise NotReady(f"{request.message.name} has restarted or is starting: drain it again")
         chains = self._own_chains()
         slices = sum(chain.slices for chain in chains)
@@ -104,9 +86,8 @@ class Drain:
             self._requested.set()
         receivers = sorted({c.joining.address for c in chains if c.joining is not None})
         schedulers = sum(chain.owner.kind == "run" for chain in chains)
-        return Response(
-            DrainStatus(slices, schedulers, self._working, receivers, self._hosts_coordinator)
-        )
+        working = self.role is not None and not self._role_has_left
+        return Response(DrainStatus(slices, schedulers, working, receivers, self.hosts_coordinator))
 
     async def run(self) -> None:
         """Before a shutdown, hand this peer's slices off, and let its role finish its work.
@@ -114,22 +95,20 @@ class Drain:
         If this peer still holds a last replica of a run, stop the run and wait for the driver to
         save it. Of a durable table that it could not hand off, take a last checkpoint.
         """
-        if self._durable is not None:
-            self._durable.begin_shutdown()
+        if self.durable is not None:
+            self.durable.begin_shutdown()
         await self._hand_off_slices()
         await self.save_tables()
-        cluster_map = self._view.map
+        cluster_map = self.view.map
         unreplicated = {chain.owner for chain in cluster_map.chains if self._is_last_replica(chain)}
-        for kind, name in sorted(unreplicated):
-            if kind == "table" and not (
-                cluster_map.run_of(name) or cluster_map.tables[name].storage
-            ):
+        for name in sorted(name for kind, name in unreplicated if kind == "table"):
+            if not (cluster_map.run_of(name) or cluster_map.tables[name].storage):
                 log.warning("table %s will lose this peer's slices: no other replica exists", name)
         if needed := [run for run in cluster_map.runs.values() if self._is_needed(run)]:
             for run in needed:
                 await self._stop(run)
-        elif self._role is not None:
-            await self._role.leave(self._recovery_timeout)
+        elif self.role is not None:
+            await self.role.leave(self.recovery_timeout)
 
     async def save_tables(self) -> None:
         """Leave each durable table either saved, or to replicas that know that this peer is not one.
@@ -137,20 +116,20 @@ class Drain:
         A replica that stays is no reason to skip the checkpoint: it cannot take one before a
         failover, and the coordinator may exit before that.
         """
-        if self._durable is None:
+        if self.durable is None:
             return
-        self._durable.begin_shutdown()
+        self.durable.begin_shutdown()
         tried: set[str] = set()
         while True:
-            await self._maps.exchange()
+            await self.maps.exchange()
             owners = {chain.owner for chain in self._own_chains()}
             tables = {name for kind, name in owners if kind == "table"} - tried
             if not tables:
                 return
             tried |= tables
-            exchanging = asyncio.create_task(self._maps.repeat())
+            exchanging = asyncio.create_task(self.maps.repeat())
             try:
-                await self._durable.save(sorted(tables))
+                await self.durable.save(sorted(tables))
             finally:
                 await cancel_and_wait(exchanging)
 
@@ -159,12 +138,12 @@ class Drain:
 
         The leader assigns a leaving peer nothing new, even if no handoff is possible.
         """
-        mine, can_hand_off = self._coordinator.members.own_info, self._can_hand_off()
+        mine, can_hand_off = self.coordinator.members.own_info, self._can_hand_off()
         if mine is None or "shard" not in mine.roles:
             return
         if can_hand_off:
             log.info("handing off this peer's slices to other shards")
-        elif self._coordinator.state != "connected":
+        elif not self._connected:
             return
         reason = await self._mark_leaving(mine, LEAVE_TIMEOUT if can_hand_off else POLL_INTERVAL)
         if reason is None:
@@ -176,7 +155,7 @@ class Drain:
         """Register this peer as leaving; return None on success, otherwise the reason."""
         try:
             async with asyncio.timeout(timeout):
-                await self._coordinator.members.register(replace(mine, leaving=True))
+                await self.coordinator.members.register(replace(mine, leaving=True))
         except (ParamserverError, TimeoutError) as error:
             return str(error) or "the coordinator is unreachable"
         return None
@@ -189,41 +168,41 @@ class Drain:
         ``unreachable`` returns the name of a required party that cannot be reached, if any.
         """
         loop = asyncio.get_running_loop()
-        deadline, last_seen = loop.time() + self._recovery_timeout, loop.time()
-        while not await self._view.changes.until(condition, POLL_INTERVAL):
+        deadline, last_seen = loop.time() + self.recovery_timeout, loop.time()
+        while not await self.view.changes.until(condition, POLL_INTERVAL):
             blocker = await unreachable()
             if blocker is None:
                 last_seen = loop.time()
             if loop.time() > min(last_seen + LEAVE_TIMEOUT, deadline):
-                timed_out = f"timed out after {self._recovery_timeout:g} s"
+                timed_out = f"timed out after {self.recovery_timeout:g} s"
                 return f"{blocker} is unreachable" if blocker else timed_out
         return None
 
     def _own_chains(self) -> list[Chain]:
-        return [c for c in self._view.map.chains if any(m.id == self._me for m in c.all_members)]
+        return [c for c in self.view.map.chains if any(m.id == self.me for m in c.all_members)]
 
     def _can_hand_off(self) -> bool:
         """Return True if this peer is in a chain and another shard can replace it."""
         others = any(
-            "shard" in peer.roles and not peer.leaving and peer.name != self._me.name
-            for peer in self._coordinator.members.current.values()
+            "shard" in peer.roles and not peer.leaving and peer.name != self.me.name
+            for peer in self.coordinator.members.current.values()
         )
         return others and bool(self._own_chains())
 
     async def _stop(self, run: RunEntry) -> None:
         """Request that the scheduler stop a run, and wait until the driver has saved it."""
         log.info("stopping run %s: this peer holds the last replica of part of it", run.name)
-        message = StopRun(run=run.name, reason=f"{self._me.name}, which holds slices, is leaving")
+        message = StopRun(run=run.name, reason=f"{self.me.name}, which holds slices, is leaving")
         now = asyncio.get_running_loop().time
         deadline = now() + LEAVE_TIMEOUT
         while True:
             try:
-                address = self._runs.address(run.name)
-                await self._pool.request(address, message, timeout=LEAVE_TIMEOUT)
+                address = self.runs.address(run.name)
+                await self.pool.request(address, message, timeout=LEAVE_TIMEOUT)
                 break
             except ParamserverError as error:
                 # The scheduler may be moving, because its own peer is leaving too.
-                may_move = self._coordinator.state == "connected" and self._is_needed(run)
+                may_move = self._connected and self._is_needed(run)
                 if not may_move or now() > deadline:
                     log.warning("failed to stop run %s: %s", run.name, error)
                     return
@@ -233,10 +212,10 @@ class Drain:
     async def _wait_until_saved(self, run: RunEntry) -> None:
         """Wait until the driver has saved a run and withdrawn it from the coordinator."""
         spec = None
-        if self._coordinator.state == "connected":
+        if self._connected:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL):
-                    spec = await self._runs.spec(run)
+                    spec = await self.runs.spec(run)
         driver = spec.driver if spec is not None else None
         reason = await self._wait_for(
             lambda: not self._is_needed(run), lambda: self._save_blocker(driver)
@@ -246,7 +225,7 @@ class Drain:
 
     async def _handoff_blocker(self) -> str | None:
         """Return "the coordinator" if this peer is disconnected from it, otherwise None."""
-        return "the coordinator" if self._coordinator.state != "connected" else None
+        return "the coordinator" if not self._connected else None
 
     async def _save_blocker(self, driver: tuple[str, int] | None) -> str | None:
         """Name the unreachable party that blocks saving the run: driver, coordinator or None.
@@ -254,8 +233,8 @@ class Drain:
         During a coordinator outage, a responsive driver can still save the run. If the run's driver
         is unknown, any driver counts.
         """
-        members = self._coordinator.members.current
-        if self._coordinator.state != "connected":
+        members = self.coordinator.members.current
+        if not self._connected:
             for peer in members.values():
                 if peer.driver and driver in (None, peer.id) and await self._responds(peer):
                     return None
@@ -268,25 +247,24 @@ class Drain:
 
     async def _responds(self, member: MemberInfo) -> bool:
         with contextlib.suppress(ParamserverError):
-            await self._pool.request(member.address, Probe(), timeout=POLL_INTERVAL)
+            await self.pool.request(member.address, Probe(), timeout=POLL_INTERVAL)
             return True
         return False
 
     def _is_needed(self, run: RunEntry) -> bool:
         """Return True if this peer holds the last replica of any of the run's chains."""
-        return any(map(self._is_last_replica, self._view.map.chains_of_run(run.name)))
+        return any(map(self._is_last_replica, self.view.map.chains_of_run(run.name)))
 
     def _is_last_replica(self, chain: Chain) -> bool:
-        """Return True if this peer is in the chain and no other member can take over."""
-        return any(peer.id == self._me for peer in chain.members) and self._is_deserted(chain)
+        """Return True if this peer is in the chain and no other member stays in the cluster.
 
-    def _is_deserted(self, chain: Chain) -> bool:
-        """Return True if no member of the chain but this peer stays in the cluster.
-
-        Without the coordinator there is no failover, so none counts as staying.
+        Without the coordinator there is no failover, so no member counts as staying.
         """
-        connected = self._coordinator.state == "connected"
-        registered = self._coordinator.members.current.values() if connected else ()
+        registered = self.coordinator.members.current.values() if self._connected else ()
         staying = {peer.id for peer in registered if not peer.leaving}
         members = {peer.id for peer in chain.members}
-        return members.isdisjoint(staying - {self._me})
+        return self.me in members and members.isdisjoint(staying - {self.me})
+
+    @property
+    def _connected(self) -> bool:
+        return self.coordinator.state == "connected"

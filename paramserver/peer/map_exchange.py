@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
@@ -18,7 +19,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import GetMap, OfferMap, OfferMapReply, Probe
 from paramserver.errors import ParamserverError
 from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, handles
 
 log = logging.getLogger(__name__)
 
@@ -28,10 +29,11 @@ MAX_TRIES = 3
 """Tries per shard and round: a new map may close the connection to it."""
 
 
+@dataclass(eq=False, repr=False)
 class MapExchange:
     """Brings the shards with a storage to the newest map that any of them has.
 
-    Args:
+    Attributes:
         me: This peer.
         view: The cluster map.
         pool: Connections to other peers.
@@ -40,35 +42,20 @@ class MapExchange:
         timeout: Seconds after which a silent shard is left out of all further exchanges.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        view: MapView,
-        pool: ConnectionPool,
-        coordinator: Coordinator,
-        adopt: Callable[[ClusterMap], None],
-        *,
-        timeout: float,
-    ) -> None:
-        self._me = me
-        self._view = view
-        self._pool = pool
-        self._coordinator = coordinator
-        self._adopt = adopt
-        self._timeout = timeout
-        self._silent: set[PeerId] = set()
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
+    me: PeerId
+    view: MapView
+    pool: ConnectionPool
+    coordinator: Coordinator
+    adopt: Callable[[ClusterMap], None]
+    timeout: float
+    _silent: set[PeerId] = field(default_factory=set, init=False)
 
     async def exchange(self) -> None:
         """Return once the shards that respond have this peer's map, and none has a newer one."""
         for _ in range(MAX_ROUNDS):
-            before = self._view.map
+            before = self.view.map
             await asyncio.gather(*(self._reach(*shard) for shard in self._shards().items()))
-            if self._view.map is before:
+            if self.view.map is before:
                 return
 
     async def repeat(self) -> None:
@@ -79,7 +66,7 @@ class MapExchange:
 
     def _shards(self) -> dict[PeerId, str]:
         """Return the other shards' addresses; none if the cluster has no durable table."""
-        cluster_map = self._view.map
+        cluster_map = self.view.map
         shards = {
             member.id: member.address
             for name, entry in cluster_map.tables.items()
@@ -88,15 +75,14 @@ class MapExchange:
             for member in chain.all_members
         }
         if shards:  # the others may have an older map, in which they are still replicas
-            registered = self._coordinator.members.current.values()
+            registered = self.coordinator.members.current.values()
             shards |= {member.id: member.address for member in registered if member.storage}
-        return {
-            id_: at for id_, at in shards.items() if id_ != self._me and id_ not in self._silent
-        }
+        skipped = {self.me, *self._silent}
+        return {shard: address for shard, address in shards.items() if shard not in skipped}
 
     async def _reach(self, shard: PeerId, address: str) -> None:
         now = asyncio.get_running_loop().time
-        deadline = now() + self._timeout
+        deadline = now() + self.timeout
         for _ in range(MAX_TRIES):
             try:
                 await self._exchange_with(shard, address)
@@ -111,15 +97,15 @@ class MapExchange:
             await asyncio.sleep(MIN_RETRY_DELAY)
 
     async def _exchange_with(self, shard: PeerId, address: str) -> None:
-        probe = await self._pool.request(address, Probe(), timeout=self._timeout)
-        mine = self._view.map
+        probe = await self.pool.request(address, Probe(), timeout=self.timeout)
+        mine = self.view.map
         if (probe.name, probe.incarnation) != shard:
             return  # its successor may belong to a new cluster
         if probe.map_revision < mine.revision:
-            await self._pool.request(address, OfferMap(mine.dump()), timeout=self._timeout)
+            await self.pool.request(address, OfferMap(mine.dump()), timeout=self.timeout)
         elif probe.map_revision > mine.revision:
             request = GetMap(after=mine.revision, wait=0.0)
-            reply = await self._pool.request(address, request, timeout=self._timeout)
+            reply = await self.pool.request(address, request, timeout=self.timeout)
             if reply.document is not None:
                 await self._accept(parse_map(reply.document))
 
@@ -130,9 +116,9 @@ class MapExchange:
 
     async def _accept(self, cluster_map: ClusterMap) -> None:
         """Adopt a map. The coordinator goes first: a map that it sent later would look rolled back."""
-        if self._coordinator.state == "connected":
-            await self._view.changes.until(
-                lambda: self._view.map.revision >= cluster_map.revision,
-                min(POLL_INTERVAL, LONG_POLL_FRACTION * self._timeout),
+        if self.coordinator.state == "connected":
+            await self.view.changes.until(
+                lambda: self.view.map.revision >= cluster_map.revision,
+                min(POLL_INTERVAL, LONG_POLL_FRACTION * self.timeout),
             )
-        self._adopt(cluster_map)
+        self.adopt(cluster_map)

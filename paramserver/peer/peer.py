@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import partial
+from typing import Any
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
@@ -53,6 +54,7 @@ from paramserver.rpc.inprocess import LoopbackChannel
 from paramserver.rpc.network import Listener, Network
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.requests import collect_handlers
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.tcp.sockets import is_local
@@ -141,15 +143,14 @@ class Peer:
             self.view,
             self.pool,
             lambda: self.health.own,
-            timeout=timeout,
-            has_storage=storage is not None,
+            timeout,
+            storage is not None,
         )
         self.handlers = self.requests.handlers
         self.requests.add(DialBackService(self._network).handlers)
         self.requests.add({BytesRequest: partial(send_bytes, replicas=config.cluster.replicas)})
-        self.store = SliceStore(
-            RowMemory(me.name, config.cluster.shard_memory or default_shard_memory())
-        )
+        self._shard_memory = config.cluster.shard_memory or default_shard_memory()
+        self.store = SliceStore(RowMemory(me.name, self._shard_memory))
         monitor = LinkMonitor(clock)
         self._applier: Applier | None = None
         self._shard: Shard | None = None
@@ -235,7 +236,7 @@ class Peer:
             try:
                 await self._prepare(stack)
                 async with asyncio.TaskGroup() as group:
-                    tasks = self._start_tasks(group)
+                    tasks = [group.create_task(service) for service in self._services(group)]
                     await self._join_members()
                     try:
                         yield self
@@ -262,9 +263,8 @@ class Peer:
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
         """Open the device, listen, then join, so that the peer can serve as soon as it is visible."""
         raise_open_file_limit()
-        stack.push_async_callback(self.pool.close)
-        stack.push_async_callback(self._probe_pool.close)
-        stack.push_async_callback(self.blob_pool.close)
+        for pool in (self.pool, self._probe_pool, self.blob_pool):
+            stack.push_async_callback(pool.close)
         if self._applier is not None:
             if self.storage is not None:
                 await asyncio.get_running_loop().run_in_executor(None, self.storage.check)
@@ -273,9 +273,8 @@ class Peer:
             await self._role.prepare()
         embedded: EmbeddedStore | None = None
         if self._hosts_coordinator:
-            embedded = EmbeddedStore(
-                session_timeout=self.config.cluster.session_timeout, clock=self._clock
-            )
+            timeout = self.config.cluster.session_timeout
+            embedded = EmbeddedStore(session_timeout=timeout, clock=self._clock)
             self.requests.add(StoreService(embedded.tree, self._clock).handlers)
             stack.push_async_callback(embedded.close)
         await self._listen(stack)
@@ -320,59 +319,20 @@ class Peer:
         """Seconds in which peers may rejoin from before a restart of the coordinator hosted here."""
         if not self._hosts_coordinator or not self._candidate or not self.config.cluster.port:
             return 0.0
-        slowest = (
-            STORE_CONNECT_TIMEOUT_FRACTION + RECONNECT_BACKOFF_FRACTION
-        ) * self.config.cluster.session_timeout
-        return max(REJOIN_GRACE, slowest)
+        slowest = STORE_CONNECT_TIMEOUT_FRACTION + RECONNECT_BACKOFF_FRACTION
+        return max(REJOIN_GRACE, slowest * self.config.cluster.session_timeout)
 
-    def _start_tasks(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        """Start the peer's background tasks in ``group`` and return them."""
-        coordinator = self.coordinator
+    def _services(self, group: asyncio.TaskGroup) -> Iterator[Coroutine[Any, Any, None]]:
+        """Build the components that need the coordinator, and yield the peer's background loops."""
+        coordinator, adopt = self.coordinator, partial(self._adopt_map, group)
         stored = StoredMap(coordinator.records, self.view)
-        leader: Leader | None = None
-        restorer: Restorer | None = None
-        tasks = [
-            group.create_task(coordinator.run(candidate=self._candidate)),
-            group.create_task(self._follow_map(stored, group)),
-            group.create_task(self.health.run(coordinator)),
-        ]
+        self.requests.coordinator = coordinator
+        yield coordinator.run(candidate=self._candidate)
+        yield self._follow_map(stored, group)
+        yield self.health.run(coordinator)
         if self._candidate:
-            detector = FailureDetector(
-                coordinator,
-                self._probe_pool,
-                self.view,
-                self.me,
-                self._timeout,
-                hosts_coordinator=self._hosts_coordinator,
-            )
-            leader = Leader(
-                coordinator,
-                self.pool,
-                self.view,
-                stored,
-                detector,
-                partial(self._adopt_map, group),
-                is_finished=self.runs.is_finished,
-                replicas=self.config.cluster.replicas,
-                recovery_timeout=self.config.cluster.recovery_timeout,
-                rejoin_grace=self._rejoin_grace,
-                clock=self._clock,
-            )
-            coordinator.changes.subscribe(leader.wake)
-            tasks.append(group.create_task(leader.run()))
-            restorer = Restorer(leader, coordinator, self.pool, self.view, self.config.cluster)
-            tasks.append(group.create_task(restorer.run()))
-            self.health.sources.append(restorer.problems)
-            if self._hosts_coordinator:
-                tasks.append(group.create_task(leader.recover_map()))
-            detector.changes.subscribe(leader.wake)
-            coordinator.changes.subscribe(detector.wake)
-            tasks.append(group.create_task(detector.run()))
-            tasks.append(group.create_task(self.health.publish(coordinator, leader, detector)))
-            tasks.append(group.create_task(self._status.log_summaries()))
-        self.requests.attach(coordinator, leader, restorer)
-        adopt = partial(self._adopt_map, group)
-        maps = MapExchange(self.me, self.view, self.pool, coordinator, adopt, timeout=self._timeout)
+            yield from self._candidate_services(stored, adopt)
+        maps = MapExchange(self.me, self.view, self.pool, coordinator, adopt, self._timeout)
         self._drain = Drain(
             self.me,
             self._role,
@@ -385,25 +345,56 @@ class Peer:
             hosts_coordinator=self._hosts_coordinator,
             durable=self._durable,
         )
-        self.requests.add(self._drain.handlers)
-        tasks.append(group.create_task(self._drain.serve()))
-        if self._applier is not None:
-            tasks.append(group.create_task(self._applier.run()))
-        if self._replicator is not None:
-            tasks.append(group.create_task(self._replicator.run()))
+        self.requests.add(collect_handlers(self._drain))
+        yield self._drain.serve()
+        yield from (one.run() for one in (self._applier, self._replicator) if one is not None)
         if self._durable is not None:
-            self.requests.add(maps.handlers)
-            tasks.append(group.create_task(self._durable.run()))
+            self.requests.add(collect_handlers(maps))
             self.health.sources.append(self._durable.problems)
+            yield self._durable.run()
         if self._role is not None:
-            tasks.append(group.create_task(self._role.run(self)))
-        return tasks
+            yield self._role.run(self)
+
+    def _candidate_services(
+        self, stored: StoredMap, adopt: Callable[[ClusterMap], None]
+    ) -> Iterator[Coroutine[Any, Any, None]]:
+        """Yield the additional background loops of a peer that may become the leader."""
+        coordinator, cluster, hosts = self.coordinator, self.config.cluster, self._hosts_coordinator
+        probes = self._probe_pool
+        detector = FailureDetector(
+            coordinator, probes, self.view, self.me, cluster.timeout, hosts_coordinator=hosts
+        )
+        leader = Leader(
+            coordinator,
+            self.pool,
+            self.view,
+            stored,
+            detector,
+            adopt,
+            is_finished=self.runs.is_finished,
+            replicas=cluster.replicas,
+            recovery_timeout=cluster.recovery_timeout,
+            rejoin_grace=self._rejoin_grace,
+            clock=self._clock,
+        )
+        coordinator.changes.subscribe(leader.wake)
+        restorer = Restorer(leader, coordinator, self.pool, self.view, cluster)
+        detector.changes.subscribe(leader.wake)
+        coordinator.changes.subscribe(detector.wake)
+        self.health.sources.append(restorer.problems)
+        self.requests.leader, self.requests.restorer = leader, restorer
+        self.requests.add(restorer.handlers)
+        yield from (leader.run(), restorer.run())
+        if hosts:
+            yield leader.recover_map()
+        yield detector.run()
+        yield self.health.publish(coordinator, leader, detector)
+        yield self._status.log_summaries()
 
     async def _join_members(self) -> None:
         members = self.coordinator.members
         await verify_membership(self.me, members, self.pool, timeout=self._timeout)
         scope = self._role.scope if self._role is not None else WorkerScope(task="")
-        memory = self.config.cluster.shard_memory or default_shard_memory()
         info = MemberInfo(
             name=self.me.name,
             incarnation=self.me.incarnation,
@@ -414,7 +405,7 @@ class Peer:
             driver=not self._candidate and not self.roles,
             task=scope.task,
             run=scope.run,
-            memory=memory if self._shard is not None else None,
+            memory=self._shard_memory if self._shard is not None else None,
             storage=self._durable is not None,
             placement_group=self.config.cluster.placement_group,
         )

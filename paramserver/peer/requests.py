@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION
@@ -41,46 +42,42 @@ from paramserver.shard.replication.messages import (
 )
 
 
+@dataclass(eq=False, repr=False)
 class RequestRouter:
     """Dispatches requests by message type, and serves probes, map requests and leader requests.
 
     Attributes:
+        me: This peer.
+        roles: The names of its roles.
+        view: The cluster map.
+        pool: Connections to other peers.
+        health: Returns this peer's health, which a reply to a probe includes.
+        timeout: The cluster's request timeout, in seconds.
+        has_storage: True if this peer has the cluster's durable storage.
+        coordinator: The coordinator client; None until the peer has joined.
+        leader: The leader service; None unless this peer is a running candidate.
+        restorer: Restores durable tables; None unless this peer is a running candidate.
         handlers: The handler for each message type. Other components add theirs.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        roles: Sequence[str],
-        view: MapView,
-        pool: ConnectionPool,
-        health: Callable[[], PeerHealth],
-        *,
-        timeout: float,
-        has_storage: bool = False,
-    ) -> None:
-        self._has_storage = has_storage
-        self._restorer: Restorer | None = None
-        self._me = me
-        self._roles = roles
-        self._view = view
-        self._pool = pool
-        self._health = health
-        self._timeout = timeout
-        self._coordinator: Coordinator | None = None
-        self._leader: Leader | None = None
+    me: PeerId
+    roles: Sequence[str]
+    view: MapView
+    pool: ConnectionPool
+    health: Callable[[], PeerHealth]
+    timeout: float
+    has_storage: bool
+    coordinator: Coordinator | None = None
+    leader: Leader | None = None
+    restorer: Restorer | None = None
+
+    def __post_init__(self) -> None:
         self.handlers: dict[type, Handler] = collect_handlers(self)
+        self.add(dict.fromkeys((CreateTable, DropTable), self._change_tables))
 
     def add(self, handlers: Mapping[type, Handler]) -> None:
         """Register another component's handlers."""
         self.handlers.update(handlers)
-
-    def attach(
-        self, coordinator: Coordinator, leader: Leader | None, restorer: Restorer | None
-    ) -> None:
-        """Enable the handlers that need the coordinator; only candidates have the other two."""
-        self._coordinator, self._leader, self._restorer = coordinator, leader, restorer
-        self.add(restorer.handlers if restorer is not None else {})
 
     def dispatch(self, request: Request[object]) -> HandlerResult:
         """Call the handler for a request.
@@ -91,62 +88,49 @@ class RequestRouter:
         handler = self.handlers.get(type(request.message))
         if handler is None:
             raise Unsupported(
-                f"peer {self._me.name} (roles: {', '.join(self._roles) or 'none'}) does not serve "
+                f"peer {self.me.name} (roles: {', '.join(self.roles) or 'none'}) does not serve "
                 f"{type(request.message).__name__}"
             )
         return handler(request)
 
     @handles(Probe)
     def _probe(self, request: Request[Probe]) -> Response:
-        view = self._view
-        return Response(ProbeReply(*self._me, view.map.revision, view.conflict, self._health()))
+        view = self.view
+        return Response(ProbeReply(*self.me, view.map.revision, view.conflict, self.health()))
 
     @handles(GetMap)
     async def _get_map(self, request: Request[GetMap]) -> Response:
         message = request.message
-        newer = await self._view.changes.until(
-            lambda: self._view.map.revision > message.after,
-            min(message.wait, LONG_POLL_FRACTION * self._timeout),
+        newer = await self.view.changes.until(
+            lambda: self.view.map.revision > message.after,
+            min(message.wait, LONG_POLL_FRACTION * self.timeout),
         )
-        return Response(GetMapReply(document=self._view.map.dump() if newer else None))
+        return Response(GetMapReply(document=self.view.map.dump() if newer else None))
 
     @handles(AwaitRestore)
     def _await_restore(self, request: Request[AwaitRestore]) -> Response:
-        members = self._coordinator.members.current.values() if self._coordinator else ()
-        if not self._view.map.restored and (self._has_storage or any(m.storage for m in members)):
+        members = self.coordinator.members.current.values() if self.coordinator else ()
+        if not self.view.map.restored and (self.has_storage or any(m.storage for m in members)):
             raise NotReady(RESTORE_PENDING)
-        return Response(TablesChanged(self._view.map.revision))
-
-    @handles(CreateTable)
-    async def _create_table(self, request: Request[CreateTable]) -> Response:
-        return await self._change_tables(request)
-
-    @handles(DropTable)
-    async def _drop_table(self, request: Request[DropTable]) -> Response:
-        return await self._change_tables(request)
+        return Response(TablesChanged(self.view.map.revision))
 
     @handles(ReportCaughtUp)
     async def _report_caught_up(self, request: Request[ReportCaughtUp]) -> Response:
-        message = request.message
-        if self._leader is None:
-            raise NotReady(f"peer {self._me.name} is not the cluster leader")
-        sender = PeerId(message.sender, message.sender_incarnation)
-        successor = PeerId(message.successor, message.successor_incarnation)
-        await self._leader.finish_catch_up(sender, successor, message.chain_version, message.owners)
+        message, leader = request.message, self._require_leader()
+        await leader.finish_catch_up(*_link_of(message), message.chain_version, message.owners)
         return Response(ReportCaughtUpReply())
 
     @handles(ReportUnreachable)
     async def _report_unreachable(self, request: Request[ReportUnreachable]) -> Response:
-        message = request.message
-        if self._leader is None:
-            raise NotReady(f"peer {self._me.name} is not the cluster leader")
-        sender = PeerId(message.sender, message.sender_incarnation)
-        successor = PeerId(message.successor, message.successor_incarnation)
+        message, leader = request.message, self._require_leader()
         chains = message.revision, message.owners
-        await self._leader.remove_unreachable(
-            sender, successor, *chains, snapshots=message.snapshots
-        )
+        await leader.remove_unreachable(*_link_of(message), *chains, snapshots=message.snapshots)
         return Response(ReportUnreachableReply())
+
+    def _require_leader(self) -> Leader:
+        if self.leader is None:
+            raise NotReady(f"peer {self.me.name} is not the cluster leader")
+        return self.leader
 
     async def _change_tables(self, request: Request[CreateTable] | Request[DropTable]) -> Response:
         """Create or drop a table if this peer is the leader, otherwise forward the request.
@@ -157,22 +141,28 @@ class RequestRouter:
         message = request.message
         name = message.name
         spec = parse_table_spec(name, message.spec) if isinstance(message, CreateTable) else None
-        if self._leader is not None and self._leader.leads:
+        if self.leader is not None and self.leader.leads:
             if isinstance(message, DropTable):
-                assert self._restorer is not None
-                await self._restorer.drop_checkpoints(name, message.attempt)
-                revision = await self._leader.drop_table(name, message.attempt)
+                assert self.restorer is not None
+                await self.restorer.drop_checkpoints(name, message.attempt)
+                revision = await self.leader.drop_table(name, message.attempt)
             else:
                 assert spec is not None
-                revision = await self._leader.create_table(
+                revision = await self.leader.create_table(
                     name, spec, creation=message.creation, exist_ok=message.exist_ok
                 )
             return Response(TablesChanged(revision=revision))
-        if self._coordinator is None:
-            raise NotReady(f"peer {self._me.name} has not joined its coordinator yet")
-        leader = self._coordinator.leader()
+        if self.coordinator is None:
+            raise NotReady(f"peer {self.me.name} has not joined its coordinator yet")
+        leader = self.coordinator.leader()
         forwarded = request.connection.remote.role == "peer"
-        if leader is None or leader.name == self._me.name or forwarded:
+        if leader is None or leader.name == self.me.name or forwarded:
             raise NotReady("the cluster currently has no leader: retry shortly")
-        timeout = LONG_POLL_FRACTION * self._timeout
-        return Response(await self._pool.request(leader.address, message, timeout=timeout))
+        timeout = LONG_POLL_FRACTION * self.timeout
+        return Response(await self.pool.request(leader.address, message, timeout=timeout))
+
+
+def _link_of(report: ReportCaughtUp | ReportUnreachable) -> tuple[PeerId, PeerId]:
+    """Return the replica that sent a report, and its successor in the chain."""
+    sender = PeerId(report.sender, report.sender_incarnation)
+    return sender, PeerId(report.successor, report.successor_incarnation)

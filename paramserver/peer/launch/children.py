@@ -6,12 +6,10 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Collection
 from pathlib import Path
 
-from paramserver.base.package_names import safe_path
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerCommand
 
@@ -43,12 +41,7 @@ class Child:
             with log.open("ab") as output:
                 self._log_offset = output.tell()
                 self.process = subprocess.Popen(
-                    [
-                        sys.executable,
-                        *safe_path(),
-                        *("-m", command.module),
-                        *command.with_options("--lifeline", str(read)),
-                    ],
+                    command.argv("--lifeline", str(read)),
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=output,

@@ -7,14 +7,12 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 
 from paramserver.base.loop import TERMINATION_SIGNALS
-from paramserver.base.package_names import safe_path
 from paramserver.base.wording import echo
 from paramserver.peer.launch.children import POLL_INTERVAL
-from paramserver.peer.launch.launcher import describe_exit
+from paramserver.peer.launch.launcher import PeerCommand, describe_exit
 
 
 async def run_together(module: str, commands: Mapping[str, Sequence[str]]) -> int:
@@ -62,7 +60,7 @@ async def run_together(module: str, commands: Mapping[str, Sequence[str]]) -> in
 
 def _start(module: str, arguments: Sequence[str], pipe: int) -> subprocess.Popen[bytes]:
     """Start a child in its own session, so that it does not get the terminal's Ctrl-C twice."""
-    command = [sys.executable, *safe_path(), "-m", module, *arguments, f"--launcher={pipe}"]
+    command = PeerCommand(module, tuple(arguments)).argv(f"--launcher={pipe}")
     return subprocess.Popen(
         command, stdin=subprocess.DEVNULL, pass_fds=(pipe,), start_new_session=True
     )

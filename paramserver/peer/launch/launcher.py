@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol
 
+from paramserver.base.package_names import safe_path
 from paramserver.config.launch import LaunchConfig
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 
@@ -41,6 +43,10 @@ class PeerCommand:
         """Return the arguments with further options; those after ``--`` belong to a script."""
         at = self.arguments.index("--") if "--" in self.arguments else len(self.arguments)
         return [*self.arguments[:at], *options, *self.arguments[at:]]
+
+    def argv(self, *options: str) -> list[str]:
+        """Return the whole command line for this process's Python, with further options."""
+        return [sys.executable, *safe_path(), "-m", self.module, *self.with_options(*options)]
 
     def encode(self) -> str:
         """Encode what another machine needs as JSON, which every version can parse."""

@@ -32,15 +32,12 @@ def read_bootstrap_info(fd: int) -> BootstrapInfo:
         TryAgain: The launcher exited.
         NotReady: The pipe is unreadable or contains something else.
     """
-    line = b""
-    while not line.endswith(b"\n") and len(line) < MAX_BOOTSTRAP_BYTES:
-        try:
-            chunk = os.read(fd, 1)
-        except OSError as error:
-            raise NotReady(f"cannot read the lifeline (file descriptor {fd}): {error}") from error
-        if not chunk:
-            break
-        line += chunk
+    try:
+        # Unbuffered, so that nothing after the line is consumed.
+        with open(fd, "rb", buffering=0, closefd=False) as lifeline:
+            line = lifeline.readline(MAX_BOOTSTRAP_BYTES)
+    except OSError as error:
+        raise NotReady(f"cannot read the lifeline (file descriptor {fd}): {error}") from error
     if not line:
         raise TryAgain("the launcher exited before it sent the address to join")
     return BootstrapInfo.decode(line, f"on file descriptor {fd}: --lifeline")

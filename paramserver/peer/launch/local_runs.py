@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from paramserver.base.files import write_atomic
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
@@ -61,17 +62,14 @@ def register_local_run(run: str, cluster: str, address: str, secret: bytes) -> I
     Best effort: if the state file cannot be written, the run continues unregistered.
     """
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError, NoWritableDirectory):
+        with contextlib.suppress(OSError, NoWritableDirectory, NotReady):
             memfd = os.memfd_create(MEMFD_NAME)
             stack.callback(os.close, memfd)
             info = LocalRun(run, cluster, address, secret.hex())
             os.write(memfd, json.dumps(asdict(info)).encode())
             path = _state_dir() / f"{run}-{os.getpid()}.json"
-            part = path.with_suffix(".part")
-            part.write_text(
-                json.dumps(asdict(LauncherRef(socket.gethostname(), os.getpid(), memfd)))
-            )
-            part.rename(path)
+            launcher = LauncherRef(socket.gethostname(), os.getpid(), memfd)
+            write_atomic(path, json.dumps(asdict(launcher)).encode())
             stack.callback(_remove, path)
         yield
 

@@ -165,11 +165,8 @@ class Supervisor:
         self._responding, self._statuses = True, statuses
         for name, status in statuses.items():
             if status.state == "running":
-                if (
-                    name not in self._running_since
-                    and self._crashes[name]
-                    and self._bootstrap.remote
-                ):
+                is_replacement = name not in self._running_since and self._crashes[name]
+                if is_replacement and self._bootstrap.remote:
                     self._recovering_until = now + self._recovery_timeout
                 self._running_since.setdefault(name, now)
                 if not self.run_started:

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from paramserver.base.extras import import_optional
@@ -164,13 +165,10 @@ class KubernetesLauncher:
                 self._slots[peer] = name, index
                 self._pods.pop(peer, None)
 
-    def _create_job(self, peers: Sequence[str], name: str, **query: str) -> Manifest:
+    def _create_job(self, peers: Sequence[str], name: str, **query: str) -> Any:
         deadline = math.ceil(PENDING_DEADLINE)
         body = job_manifest(self._job, peers, name, self._run, self._template, deadline)
-        created: Manifest = self._api.request(
-            "POST", "jobs", body, fieldValidation="Strict", **query
-        )
-        return created
+        return self._api.request("POST", "jobs", body, fieldValidation="Strict", **query)
 
     def poll(self) -> Mapping[str, PeerStatus]:
         """Return each peer's status, and extend the deadlines."""

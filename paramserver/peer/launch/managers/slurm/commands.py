@@ -6,10 +6,8 @@ import os
 import re
 import shlex
 import subprocess
-import sys
 from collections.abc import Sequence
 
-from paramserver.base.package_names import safe_path
 from paramserver.errors import NotReady
 from paramserver.peer.launch.launcher import LaunchJob
 
@@ -86,7 +84,6 @@ def peer_script(job: LaunchJob, name: str, *bootstrap: str) -> str:
     """
     command, setup = job.commands[name], job.config.slurm.setup
     variables = [f"{key}={value}" for key, value in command.environment.items()]
-    python = [sys.executable, *safe_path(), "-m", command.module]
     lines = [
         "#!/bin/bash",
         f'echo "{STARTED}$SLURMD_NODENAME"',
@@ -94,7 +91,7 @@ def peer_script(job: LaunchJob, name: str, *bootstrap: str) -> str:
         """trap 'echo "paramserver: launch.slurm.setup failed at: $BASH_COMMAND"; exit 3' ERR""",
         *(["{ :", *setup, "} </dev/null"] if setup else []),  # stdin may be the lifeline
         # Without a shell in between, Slurm's signals reach the peer.
-        shlex.join(["exec", "env", *variables, *python, *command.with_options(*bootstrap)]),
+        shlex.join(["exec", "env", *variables, *command.argv(*bootstrap)]),
     ]
     return "\n".join(lines) + "\n"
 

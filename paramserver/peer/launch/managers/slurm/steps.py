@@ -57,9 +57,7 @@ class _Step:
     """A peer's latest ``srun``. ``node`` is the one requested, and ``host`` the one it got."""
 
     process: subprocess.Popen[bytes]
-    bootstrap: BootstrapInfo
     output: Path
-    guardian: Guardian
     node: str | None
     host: str | None = None
 
@@ -124,16 +122,10 @@ class JobSteps:
         used = Counter(one.host or one.node for one in others if one.process.returncode is None)
         gpu = bool(self._job.commands[name].gpus)
         free = [one.name for one in self._nodes if used[one.name] < one.slots(self._job, gpu=gpu)]
-        self._run(name, bootstrap, output, guardian, min(free, key=used.__getitem__, default=None))
+        self._bootstrap, self._group = bootstrap, guardian.group  # the same for all steps
+        self._run(name, output, min(free, key=used.__getitem__, default=None))
 
-    def _run(
-        self,
-        name: str,
-        bootstrap: BootstrapInfo,
-        output: Path,
-        guardian: Guardian,
-        node: str | None,
-    ) -> None:
+    def _run(self, name: str, output: Path, node: str | None) -> None:
         words = [
             *("srun", f"--jobid={self._allocation}", f"--job-name={name}", "--export=ALL"),
             *("--nodes=1", "--ntasks=1", f"--cpus-per-task={self._job.cpus}", "--mpi=none"),
@@ -152,14 +144,14 @@ class JobSteps:
                 stdout=file,
                 stderr=file,
                 env=environment(),
-                process_group=guardian.group,
+                process_group=self._group,
             )
         assert process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # srun exited; its output says why
-            process.stdin.write(bootstrap.encode())
+            process.stdin.write(self._bootstrap.encode())
         if name in self._steps:
             self._steps[name].close_lifeline()
-        self._steps[name] = _Step(process, bootstrap, output, guardian, node)
+        self._steps[name] = _Step(process, output, node)
 
     def poll(self) -> Mapping[str, PeerStatus]:
         """Return each step's status."""
@@ -183,7 +175,7 @@ class JobSteps:
             return PeerStatus("pending", "other job steps occupy the allocation" if busy else "")
         if step.node is not None:  # that node is busy or down
             with contextlib.suppress(OSError):
-                self._run(name, step.bootstrap, step.output, step.guardian, None)
+                self._run(name, step.output, None)
                 return PeerStatus("pending")
         return PeerStatus("exited", exit_code=NotReady.exit_code)
 

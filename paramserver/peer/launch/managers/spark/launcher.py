@@ -135,9 +135,8 @@ class SparkLauncher:
             report, command = self._server.expect(), self._job.commands[name]
             data = encode_request(command, bootstrap, self._host, self._server.port, report.token)
             with self._calling():
-                self._requests[name] = _Request(
-                    self._submit(name, data, executor), report, executor
-                )
+                future = self._submit(name, data, executor)
+            self._requests[name] = _Request(future, report, executor)
 
     def _submit(self, name: str, request: bytes, executor: slots.Executor | None) -> Any:
         """Start a job without waiting for it.
