@@ -87,7 +87,7 @@ def search(
                 )
             space = parse_space(parse_options(over or ())) if resume is None else {}
             session = SearchSession(result, output, resume, parallel)
-            with session.open():
+            with session.lock:
                 with interruptible():
                     if recipe is None:
                         session.resume(set_ or (), flags, trials)

@@ -35,9 +35,8 @@ async def existing_cluster(
 ) -> AsyncIterator[Peer]:
     """Join the cluster at ``join``, or else that of the configured ZooKeeper, as a driver."""
     config = peer_config(settings)
-    peer = Peer(
-        config, new_identity(None, "driver"), read_secret(config, join), join=join, candidate=False
-    )
+    me, secret = new_identity(None, "driver"), read_secret(config, join)
+    peer = Peer(config, me, secret, join=join, candidate=False)
     async with peer.running(), page.attach(peer):
         yield peer
 

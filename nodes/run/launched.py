@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 
 from nodes.run.peers import Launch, loopback_host, peer_config
 from nodes.run.settings import RunSettings
 from paramserver.base.identity import new_identity
 from paramserver.config.address import is_loopback
 from paramserver.config.secrets import read_secret
-from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
+from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.run import RunSpec
 from paramserver.monitor.events.run_page import RunPage
 from paramserver.peer.launch.bootstrap import BootstrapInfo
@@ -50,10 +51,7 @@ def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> 
         # Not validated, which would ask for a secret file: the run generates its secret.
         keys = {"host": host, "port": cluster.port, "advertise": cluster.advertise}
         own = own.model_copy(update=keys)
-    status = StatusConfig(
-        host=settings.status.host, port=settings.status.port, token_file=settings.status.token_file
-    )
-    return PeerConfig.model_construct(cluster=own, status=status)
+    return PeerConfig.model_construct(cluster=own, status=settings.status)
 
 
 @contextlib.asynccontextmanager
@@ -73,12 +71,8 @@ async def new_cluster(
     secret = secrets.token_bytes(32)
     if shared and (settings.cluster.secret_file is not None or settings.cluster.insecure):
         secret = read_secret(peer_config(settings), None)
-    peer = Peer(
-        driver_config(settings, host, shared=shared),
-        new_identity("launcher"),
-        secret,
-        candidate=False,
-    )
+    config = driver_config(settings, host, shared=shared)
+    peer = Peer(config, new_identity("launcher"), secret, candidate=False)
     async with peer.running(), page.attach(peer):
         with register_local_run(run, settings.cluster.name, peer.address, secret):
             remote = settings.launch.on != "local"
@@ -89,7 +83,7 @@ class LaunchedPeers:
     """The peers that a run starts for itself.
 
     Args:
-        settings: The run's settings.
+        cluster: The run's settings for the cluster.
         launch: The peers and their launcher.
         peer: The driver's running peer.
         bootstrap: What the peers need to join its cluster.
@@ -102,7 +96,7 @@ class LaunchedPeers:
 
     def __init__(
         self,
-        settings: RunSettings,
+        cluster: ClusterConfig,
         launch: Launch,
         peer: Peer,
         bootstrap: BootstrapInfo,
@@ -110,15 +104,12 @@ class LaunchedPeers:
         *,
         own: bool = True,
     ) -> None:
-        self._min_shards = settings.cluster.shard_count if own else 1
-        self._settings, self._peers, self._peer = settings, launch.peers, peer
+        self._min_shards = cluster.shard_count if own else 1
+        self._min_workers, timeout = cluster.worker_count, cluster.recovery_timeout
+        self._peers, self._peer = launch.peers, peer
+        job, workers = launch.peers.job, launch.peers.workers
         self.supervisor = Supervisor(
-            launch.launcher,
-            launch.peers.job,
-            launch.peers.workers,
-            bootstrap,
-            recovery_timeout=settings.cluster.recovery_timeout,
-            review=review,
+            launch.launcher, job, workers, bootstrap, recovery_timeout=timeout, review=review
         )
 
     @contextlib.asynccontextmanager
@@ -133,21 +124,16 @@ class LaunchedPeers:
 
     def spec(self, plan: Plan[Task]) -> RunSpec:
         """Return the specification of a run that starts with the least number of these peers."""
-        workers = self._settings.cluster.worker_count
-        least = {"min_workers": workers, "min_shards": self._min_shards}
-        spec = plan.spec(workers=workers, **least)
+        build = partial(plan.spec, min_workers=self._min_workers, min_shards=self._min_shards)
+        spec = build(workers=self._min_workers)
         # A fixed number of microbatches must leave one for each peer that may come.
-        return (
-            spec
-            if spec.elastic_microbatches
-            else plan.spec(workers=len(self._peers.workers), **least)
-        )
+        return spec if spec.elastic_microbatches else build(workers=len(self._peers.workers))
 
     def begin_attempt(self, driver: Driver) -> None:
         """Let an attempt start without the peers that were drained or could not be restarted."""
         members, peers = self._peer.coordinator.members.current, self._peers
         gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
-        workers = min(max(len(peers.workers - gone), 1), self._settings.cluster.worker_count)
+        workers = min(max(len(peers.workers - gone), 1), self._min_workers)
         shards = min(max(len(peers.shards - gone), 1), self._min_shards)
         driver.require_peers(workers=workers, shards=shards)
         self.supervisor.needed = workers, shards

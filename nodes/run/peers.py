@@ -28,6 +28,7 @@ PEERS_PER_CORE = 16
 MAX_LAUNCHED_WORKERS = 1024
 DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
+THREAD_VARIABLES = ("POCL_MAX_PTHREAD_COUNT", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 SCRIPT_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
 
 
@@ -147,10 +148,8 @@ def plan_peers(
     if join is not None or (script and local and not is_loopback(cluster.host)):
         # These peers meet others that the run did not start, so they need its network settings.
         keys |= non_default_keys("cluster", cluster)
-    common = [
-        *to_options({key: keys[key] for key in keys if key not in DRIVER_KEYS}),
-        *(join or ()),
-    ]
+    common = to_options({key: keys[key] for key in keys if key not in DRIVER_KEYS})
+    common += join or ()
     commands, on_shards = {}, _shard_device(settings, script=bool(script))
     for name in (f"shard-{index}" for index in range(shards)):
         options = ("start", *to_options({"--name": name, "device.select": on_shards}), *common)
@@ -213,10 +212,10 @@ def _local_gpus(settings: RunSettings, workers: int) -> list[str]:
     if workers == 1:
         return []
     target = settings.device.target_cpu
-    everything = selects_all(settings.device.select)
-    found = (
-        select_all(target) if everything else select_gpus(_worker_device(settings), target, echo)
-    )
+    if selects_all(settings.device.select):
+        found = select_all(target)
+    else:
+        found = select_gpus(_worker_device(settings), target, echo)
     return [str(info.index) for info in found if info.type != "numpy"]
 
 
@@ -253,15 +252,6 @@ def environment(cores: int) -> dict[str, str]:
 
     ``PARAMSERVER_*`` peer settings are cleared, because the launcher configures its children.
     """
-    ours = {
-        name: ""
-        for name in os.environ
-        if name.startswith(tuple(f"PARAMSERVER_{section}__" for section in SECTIONS))
-    }
-    count = str(cores)
-    return {
-        **ours,
-        "POCL_MAX_PTHREAD_COUNT": count,
-        "OMP_NUM_THREADS": count,
-        "OPENBLAS_NUM_THREADS": count,
-    }
+    prefixes = tuple(f"PARAMSERVER_{section}__" for section in SECTIONS)
+    cleared = {name: "" for name in os.environ if name.startswith(prefixes)}
+    return cleared | dict.fromkeys(THREAD_VARIABLES, str(cores))

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
 from nodes.run.progress_bar import show_transfer
@@ -150,17 +151,15 @@ class RemoteOutput:
     def _finish(self, uploader: Uploader, *, failed: bool) -> None:
         """Upload the rest. Only then does the result name URLs instead of local paths."""
         result = self._result
-        urls = {"output": str(self.url)}
+        urls: dict[str, Any] = {"output": str(self.url)}
         if result.model_file is not None:
             urls["model_file"] = str(self.url / MODEL_FILE)
         if result.checkpoint is not None:
             folder = uploader.folder(Path(result.checkpoint).name)
             urls["checkpoint"] = str(self.url / CHECKPOINTS_DIR / folder)
-        stored = replace(result, total_seconds=time.monotonic() - self._opened_at)
-        for key, url in urls.items():
-            setattr(stored, key, url)
+        seconds = time.monotonic() - self._opened_at
         try:
-            stored.write(self.directory)
+            replace(result, total_seconds=seconds, **urls).write(self.directory)
         except NotReady as error:
             echo(str(error))
         try:

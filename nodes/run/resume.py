@@ -106,10 +106,8 @@ def restorable_keys(stored: Mapping[str, Any], flags: Mapping[str, object]) -> d
     ``launch`` is dropped, and so are the resources that were meant for a cluster manager. If ``flags``
     ask for a number of peers, that replaces the stored numbers and the stored ZooKeeper.
     """
-    cluster, device = (
-        without_counts(stored.get("cluster", {}), flags),
-        dict(stored.get("device", {})),
-    )
+    cluster = without_counts(stored.get("cluster", {}), flags)
+    device = dict(stored.get("device", {}))
     if _has_counts(flags):
         cluster.pop("zookeeper", None)
     if stored.get("launch", {}).get("on", "local") != "local":

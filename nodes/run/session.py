@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T", bound=Task)
+STOPPED_EARLY = "stopped before the run started"
 DEFAULT_MAX_RESTARTS = 3
 """The default of ``train.max_restarts`` for a run that starts its own shards."""
 
@@ -71,7 +72,7 @@ def record_outcome(result: Result) -> Iterator[None]:
         result.status, result.error = "failed", str(error)
         raise
     except Interrupted:
-        result.status, result.error = "stopped", "stopped before the run started"
+        result.status, result.error = "stopped", STOPPED_EARLY
         raise
     finally:
         result.total_seconds = time.monotonic() - started
@@ -223,10 +224,8 @@ class Session(ABC, Generic[T]):
                 if not self._stop_requested:
                     raise
                 begun = self._driver is not None and (self._driver.started or result.restarts > 0)
-                how = (
-                    "immediately, so the last steps are lost" if begun else "before the run started"
-                )
-                result.status, result.error = "stopped", f"stopped {how}"
+                lost = "stopped immediately, so the last steps are lost"
+                result.status, result.error = "stopped", lost if begun else STOPPED_EARLY
             except (ParamserverError, KernelError) as error:
                 result.status, result.error = "failed", str(error)
                 raise

@@ -44,16 +44,14 @@ class DriverJob(FrozenModel):
 async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str | None:
     """Run the driver of a tenure until it exits; cancellation kills it. See `StartDriver`."""
     config, name = peer.config, new_identity(None, "driver").name
-    ports = {
-        key: getattr(config, key).model_copy(update={"port": 0}) for key in ("cluster", "status")
-    }
+    cluster = config.cluster.model_copy(update={"port": 0})
+    status = config.status.model_copy(update={"port": 0})
+    config = config.model_copy(update={"cluster": cluster, "status": status})
     uses_zookeeper = config.cluster.zookeeper.address is not None
     try:
         with tempfile.TemporaryDirectory(prefix="paramserver-driver-") as directory:
             path, output = Path(directory) / "job.json", Path(directory) / "driver.log"
-            job = DriverJob(
-                name=name, config=config.model_copy(update=ports), state=state, log=output
-            )
+            job = DriverJob(name=name, config=config, state=state, log=output)
             path.write_text(job.model_dump_json())
             child = Child(PeerCommand(DRIVER_MODULE, (str(path),), ONE_THREAD), output)
             try:

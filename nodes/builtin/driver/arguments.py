@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from dataclasses import dataclass
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.readers.in_memory import (
@@ -104,72 +106,74 @@ def _dotted_key(given: str, caller: str, own: Iterable[str]) -> str:
     raise ConfigurationError(f"{caller}: no argument {given}{did_you_mean(given, known)}")
 
 
-@contextlib.contextmanager
-def open_recipe(
-    caller: str,
-    recipe: RecipeSource | None,
-    data: InMemoryData | None,
-    model: ModelConfig | None,
-    flags: Mapping[str, object],
-    directory: Path,
-    track: Callable[[Path], None],
-) -> Iterator[tuple[Recipe, Schema | None]]:
-    """Yield the recipe that the arguments of the function ``caller`` describe, and any given schema.
+@dataclass
+class RecipeArguments:
+    """The arguments of a function of the Python API that together describe a recipe.
 
-    In-memory data is first written to ``directory``, and ``track`` is called with each file. Data
-    errors inside the context do not show those files' paths.
+    Attributes:
+        caller: The function's name, for error messages.
+        recipe: The recipe, as `sort_sources` returned it.
+        data: The in-memory data, as `sort_sources` returned it.
+        model: A model that replaces the recipe's.
+        flags: The values of the other arguments, by recipe key.
     """
-    if isinstance(recipe, Recipe):
-        recipe = _as_document(recipe, flags)
-    if data is None:
-        assert recipe is not None  # checked by `sort_sources`
-        yield _load_recipe(caller, recipe, flags, model), None
-        return
-    paths = [(directory / name).absolute() for name in SAVED_DATA_FILES]
-    try:
-        keys = save_in_memory(data, directory.absolute())
-        files = [Path(str(keys[key])) for key in ("data.path", "data.test_path") if key in keys]
-        for path in files:
-            track(path)
-        loaded = _load_recipe(
-            caller, recipe if recipe is not None else files[0], {**flags, **keys}, model
-        )
-        schema: Schema | None = None
-        replaced_keys: list[str] = []  # these files of the recipe must not be read
-        if isinstance(data, Dataset):
-            schema, replaced_keys = data.schema, ["test_path", "validation_path"]
-        elif keys["data.source"] == "npz" and not is_batched(data) and len(cast(Sized, data)) > 2:
-            replaced_keys = ["test_path"]
-        own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
-        yield loaded.model_copy(update={"data": own}), schema
-    except DataError as error:
-        message = str(error)
-        for path in paths:
-            message = message.replace(str(path), path.stem)
-        raise DataError(message) from None
+
+    caller: str
+    recipe: RecipeSource | None
+    data: InMemoryData | None
+    model: ModelConfig | None
+    flags: Mapping[str, object]
+
+    @contextlib.contextmanager
+    def open(
+        self, directory: Path, track: Callable[[Path], None]
+    ) -> Iterator[tuple[Recipe, Schema | None]]:
+        """Yield the recipe, and the schema of the data if that is a `Dataset`.
+
+        In-memory data is first written to ``directory``, and ``track`` is called with each file. Data
+        errors inside the context do not show those files' paths.
+        """
+        recipe, data, flags = self.recipe, self.data, self.flags
+        if isinstance(recipe, Recipe):
+            recipe = _as_document(recipe, flags)
+        if data is None:
+            assert recipe is not None  # checked by `sort_sources`
+            yield self._load(recipe, flags), None
+            return
+        paths = [(directory / name).absolute() for name in SAVED_DATA_FILES]
+        try:
+            keys = save_in_memory(data, directory.absolute())
+            files = [Path(str(keys[key])) for key in ("data.path", "data.test_path") if key in keys]
+            for path in files:
+                track(path)
+            loaded = self._load(recipe if recipe is not None else files[0], {**flags, **keys})
+            schema: Schema | None = None
+            replaced_keys: list[str] = []  # these files of the recipe must not be read
+            if isinstance(data, Dataset):
+                schema, replaced_keys = data.schema, ["test_path", "validation_path"]
+            elif (
+                keys["data.source"] == "npz" and not is_batched(data) and len(cast(Sized, data)) > 2
+            ):
+                replaced_keys = ["test_path"]
+            own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
+            yield loaded.model_copy(update={"data": own}), schema
+        except DataError as error:
+            message = str(error)
+            for path in paths:
+                message = message.replace(str(path), path.stem)
+            raise DataError(message) from None
+
+    def _load(self, source: str | Path | Mapping[str, Any], flags: Mapping[str, object]) -> Recipe:
+        try:
+            return load_recipe(source, flags=flags, model=self.model).config
+        except ConfigurationError as error:
+            text = re.sub(rf"(?m)^{COMMAND_LINE}: ", f"{self.caller}: ", str(error))
+            raise ConfigurationError(text, lines=text.splitlines()) from None
 
 
 def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:
     """Return a recipe as a plain dict; peer counts in ``flags`` replace the recipe's."""
-    document = recipe.model_dump(mode="json", exclude_unset=True)
+    document = recipe.dump_explicit()
     if "cluster" in document:
         document["cluster"] = without_counts(document["cluster"], flags)
     return document
-
-
-def _load_recipe(
-    caller: str,
-    recipe: str | Path | Mapping[str, object],
-    flags: Mapping[str, object],
-    model: ModelConfig | None,
-) -> Recipe:
-    try:
-        return load_recipe(recipe, flags=flags, model=model).config
-    except ConfigurationError as error:
-        lines = [
-            line.replace(f"{COMMAND_LINE}: ", f"{caller}: ", 1)
-            if line.startswith(COMMAND_LINE)
-            else line
-            for line in str(error).splitlines()
-        ]
-        raise ConfigurationError("\n".join(lines), lines=lines) from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
@@ -12,8 +12,8 @@ from typing import Any, Self
 from nodes.builtin.data.readers.in_memory import (
     InMemoryData,
 )
-from nodes.builtin.driver.arguments import keyword_flags, open_recipe, sort_sources, source_name
-from nodes.builtin.driver.notebook import echo_for_notebooks, result_as_html
+from nodes.builtin.driver.arguments import RecipeArguments, keyword_flags, sort_sources, source_name
+from nodes.builtin.driver.notebook import reporting, result_as_html
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.inference.evaluation import LabeledData, evaluate_model
 from nodes.builtin.inference.metrics_text import format_warnings
@@ -23,15 +23,14 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.run.locations import parse_path
 from nodes.run.options import check_no_counts
 from nodes.run.remote_output import open_run
-from nodes.run.session import record_outcome
+from nodes.run.session import STOPPED_EARLY, record_outcome
 from nodes.run.session_thread import Callback, SessionRun, reraise_signal, run_in_thread
-from paramserver.base.wording import echo, pluralize, suppress_echo
+from paramserver.base.wording import echo, pluralize
 from paramserver.client.run_config import cluster_flags
 from paramserver.errors import NotReady, UserError
 from paramserver.monitor.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.driver.plan import new_run_name
 from paramserver.training.result import Result
-from paramserver_kernels.errors import KernelError
 
 
 class TrainResult(Result):
@@ -124,16 +123,8 @@ def train(
         ```
     """
     cluster: dict[str, Any] = {"join": join, "zookeeper": zookeeper, "secret_file": secret_file}
-    with _TrainCall(
-        recipe,
-        data,
-        model=model,
-        output=output,
-        callbacks=callbacks,
-        progress=progress,
-        **cluster,
-        **overrides,
-    ) as runner:
+    reports: dict[str, Any] = {"output": output, "callbacks": callbacks, "progress": progress}
+    with _TrainCall(recipe, data, model=model, **cluster, **reports, **overrides) as runner:
         return runner.train()
 
 
@@ -173,14 +164,15 @@ class Runner:
         progress: bool = True,
         **overrides: Any,
     ) -> None:
-        self._recipe, self._data = sort_sources(self._caller, recipe, data)
-        self._flags = keyword_flags(self._caller, overrides, train.__kwdefaults__)
-        self._flags |= cluster_flags(join, zookeeper, secret_file)
+        recipe, data = sort_sources(self._caller, recipe, data)
+        flags = keyword_flags(self._caller, overrides, train.__kwdefaults__)
+        flags |= cluster_flags(join, zookeeper, secret_file)
+        self._given = RecipeArguments(self._caller, recipe, data, model, flags)
         self._callbacks = list(callbacks) if isinstance(callbacks, Iterable) else []
         if not isinstance(callbacks, Iterable) or not all(map(callable, self._callbacks)):
             raise UserError(f"{self._caller}: callbacks must be a list of functions")
-        self._model, self._output, self._join, self._progress = model, output, join, progress
-        name = source_name(self._recipe)
+        self._output, self._join, self._progress = output, join, progress
+        name = source_name(recipe)
         self.result = TrainResult(run=new_run_name(name), recipe=name)
         self._used = self._shut_down = False
         self._ready: tuple[SessionRun, contextlib.ExitStack] | None = None
@@ -207,15 +199,14 @@ class Runner:
         if self._used:
             return
         self._used, result = True, self.result
-        with self._reporting(), contextlib.ExitStack() as stack:
+        with reporting(progress=self._progress), contextlib.ExitStack() as stack:
             stack.enter_context(record_outcome(result))
             target, _ = stack.enter_context(open_run(result, self._output))
             session = stack.enter_context(TrainingSession(result, output=target, join=self._join))
-            given = self._recipe, self._data, self._model, self._flags
-            self._data = None  # the files replace it
-            with open_recipe(self._caller, *given, session.directory, session.track_file) as loaded:
-                check_no_counts(self._flags, loaded[0], self._join)
-                session.prepare(*loaded)
+            with self._given.open(session.directory, session.track_file) as (recipe, schema):
+                self._given.data = None  # the files replace it
+                check_no_counts(self._given.flags, recipe, self._join)
+                session.prepare(recipe, schema)
             shown = open_progress(ProgressMode.AUTO if self._progress else ProgressMode.NONE)
             self._ready = SessionRun(session, shown, self._callbacks), stack.pop_all()
         if self._shut_down:  # by another thread, meanwhile
@@ -240,7 +231,7 @@ class Runner:
             self._running = run
         result = self.result
         try:
-            with self._reporting(), stack:
+            with reporting(progress=self._progress), stack:
                 got = run_in_thread(run)
                 for line in format_warnings(result.metrics):
                     echo(line)
@@ -264,18 +255,9 @@ class Runner:
         if running is not None:
             running.stop_on_purpose("Runner.shutdown")
         elif ready is not None:
-            self.result.status, self.result.error = "stopped", "stopped before the run started"
-            with self._reporting():
+            self.result.status, self.result.error = "stopped", STOPPED_EARLY
+            with reporting(progress=self._progress):
                 ready[1].close()
-
-    @contextlib.contextmanager
-    def _reporting(self) -> Iterator[None]:
-        """Direct messages as ``progress`` says, and translate the errors of a device."""
-        with echo_for_notebooks() if self._progress else suppress_echo():
-            try:
-                yield
-            except KernelError as error:
-                raise NotReady(str(error)) from error
 
 
 class _TrainCall(Runner):
@@ -317,8 +299,5 @@ def evaluate(
         ```
     """
     trained = model if isinstance(model, TrainedModel) else load(model)
-    try:
-        with suppress_echo():
-            return evaluate_model(trained, data, label=label, header=header, sql=sql, device=device)
-    except KernelError as error:
-        raise NotReady(str(error)) from error
+    with reporting(progress=False):
+        return evaluate_model(trained, data, label=label, header=header, sql=sql, device=device)

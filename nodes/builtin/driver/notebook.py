@@ -9,20 +9,32 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from nodes.builtin.inference.metrics_text import describe_baseline, main_metrics, summary_metrics
-from paramserver.base.wording import pluralize, redirect_echo
+from paramserver.base.wording import pluralize, redirect_echo, suppress_echo
+from paramserver.errors import NotReady
 from paramserver.training.result import Result
+from paramserver_kernels.errors import KernelError
 
 WIDTH, HEIGHT = 480, 140
 CURVE_COLORS = {"loss": "#1f77b4", "val_loss": "#e6770b"}
 MAX_POINTS = 500
 
 
-def echo_for_notebooks() -> contextlib.AbstractContextManager[object]:
-    """Return a context that redirects `echo` to stdout when running in a Jupyter kernel.
+@contextlib.contextmanager
+def reporting(*, progress: bool) -> Iterator[None]:
+    """Show or suppress the messages of a function of the Python API, and translate device errors.
 
-    Notebooks show stderr in red, which makes every line look like an error.
+    In a Jupyter kernel the messages go to stdout. Notebooks show stderr in red, which would make
+    every line look like an error.
+
+    Raises:
+        NotReady: The code inside the context raised a `KernelError`.
     """
-    return redirect_echo(print) if "ipykernel" in sys.modules else contextlib.nullcontext()
+    in_notebook = progress and "ipykernel" in sys.modules
+    with redirect_echo(print) if in_notebook else suppress_echo(not progress):
+        try:
+            yield
+        except KernelError as error:
+            raise NotReady(str(error)) from error
 
 
 def result_as_html(result: Result) -> str:

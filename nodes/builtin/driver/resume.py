@@ -118,16 +118,15 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)
     check_momentum_is_used(loaded, str(checkpoint.directory / MANIFEST))
     recipe = loaded.config
-    if recipe.train.batch_size != stored["train"]["batch_size"]:
-        if recipe.pretrain.method is not None:
-            raise ConfigurationError(
-                "train.batch_size: cannot change in a run with pretraining, whose schedule counts "
-                "updates"
-            )
-        if recipe.train.solver is not None:
-            raise ConfigurationError(
-                "train.batch_size: cannot change when resuming a run with train.solver"
-            )
+    resized = recipe.train.batch_size != stored["train"]["batch_size"]
+    if resized and recipe.pretrain.method is not None:
+        raise ConfigurationError(
+            "train.batch_size: cannot change in a run with pretraining, whose schedule counts updates"
+        )
+    if resized and recipe.train.solver is not None:
+        raise ConfigurationError(
+            "train.batch_size: cannot change when resuming a run with train.solver"
+        )
     return with_absolute_paths(recipe)
 
 

@@ -118,18 +118,15 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
         DataError: Every training row has the same label, so there is nothing to learn.
     """
     name, lines = dataset.name, []
-    label = _constant_label(dataset)
-    if label is not None:
+    if (label := _constant_label(dataset)) is not None:
         raise DataError(
             f"{name}: the label is {label} in every training row, so there is nothing to learn: is "
             "data.label the right column?"
         )
     if dataset.task == "regression":
         constant = np.equal(dataset.manifest.targets.minimum, dataset.manifest.targets.maximum)
-        if constant.any():
-            which = join_first(
-                [str(number) for number in np.flatnonzero(constant)], MAX_LISTED_NAMES
-            )
+        if numbers := [str(number) for number in np.flatnonzero(constant)]:
+            which = join_first(numbers, MAX_LISTED_NAMES)
             lines.append(f"{name}: target {which} is the same in every training row")
     elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train), 20):
         lines.append(
@@ -161,7 +158,7 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
 def check_schedule(train: TrainConfig, examples: int) -> list[str]:
     """Return a warning if much of a run comes after the end of its cosine schedule."""
     rate = train.learning_rate
-    steps = train.epochs * -(-examples // (train.batch_size * train.local_steps))
+    steps = train.epochs * train.updates_per_epoch(examples)
     if not isinstance(rate, CosineDecay) or train.solver or steps < 1.5 * rate.steps:
         return []
     return [

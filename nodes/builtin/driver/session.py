@@ -64,13 +64,7 @@ def _base_schema(recipe: Recipe, checkpoint: Checkpoint | None) -> Schema | None
 
 
 class TrainingSession(Session[RecipeTask]):
-    """The run of a recipe; see `Session` for the arguments.
-
-    Attributes:
-        outlives: Whether a standing cluster keeps the run if this process vanishes.
-    """
-
-    outlives = True
+    """The run of a recipe; see `Session` for the arguments."""
 
     def prepare(
         self,
@@ -107,7 +101,7 @@ class TrainingSession(Session[RecipeTask]):
             self._write_recipe(recipe)
         if self._remote is not None:
             self._remote.link_saved_data(getattr(recipe.data, key) for key in SOURCE_KEYS)
-        if self._launched is None and self.outlives:
+        if self._launched is None:
             plan = replace(plan, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
 
@@ -151,9 +145,8 @@ class TrainingSession(Session[RecipeTask]):
     ) -> Plan[RecipeTask]:
         """Select the device, load the data and the checkpoint, and print a summary of them."""
         result, checkpoint = self.result, self._checkpoint
-        info = (
-            select_device(recipe.device.select, recipe.device.target_cpu, echo) if local else None
-        )
+        device = recipe.device
+        info = select_device(device.select, device.target_cpu, echo) if local else None
         if dataset is None:
             dataset = load_dataset(recipe.data, _base_schema(recipe, checkpoint))
         if schema is not None:
@@ -222,7 +215,7 @@ class TrainingSession(Session[RecipeTask]):
         recipe, launch = plan.task.recipe, self._launched
         if launch is not None:
             async with new_cluster(recipe, plan.run, launch.host, page) as (peer, bootstrap):
-                peers = LaunchedPeers(recipe, launch, peer, bootstrap)
+                peers = LaunchedPeers(recipe.cluster, launch, peer, bootstrap)
                 async with peers.running(self.result):
                     await self._drive(plan, recipe, peer, stream, peers)
         else:

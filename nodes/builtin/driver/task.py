@@ -91,17 +91,15 @@ class RecipeTask:
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the recipe into a run specification; see `Task.spec`."""
         recipe, train, examples = self.recipe, self.recipe.train, self.dataset.examples
-        solves = train.solver is not None
-        batch_size = (
-            _balanced_batch_size(examples, train.batch_size) if solves else train.batch_size
-        )
+        solves, batch_size = train.solver is not None, train.batch_size
         if solves:
+            batch_size = _balanced_batch_size(examples, batch_size)
             workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
         microbatches = microbatches or train.microbatches or workers
         if recipe.consistency != "bsp":
             microbatches = 1
         self._check_microbatches(microbatches)
-        updates = -(-examples // (train.batch_size * train.local_steps))
+        updates = train.updates_per_epoch(examples)
         optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
         if recipe.consistency == "bsp" and recipe.mode == "gradient":
             # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
@@ -116,24 +114,22 @@ class RecipeTask:
         combine: Combine = "mean" if recipe.mode == "average" else "update"
         pull_every = train.pull_every or train.local_steps
         stopping = recipe.early_stopping  # restored weights are tested by the driver
+        table = {
+            "size": self.model.size,
+            "optimizer": optimizer if local is None and not solves else outer,
+            "consistency": recipe.consistency,
+            "microbatches": microbatches,
+            "combine": "solver" if solves else combine,
+            "state": self.model.state,
+            "min_slice_bytes": min_slice_bytes,
+            "compression": train.build_compression(),
+            "rows": self.model.row_specs(recipe.seed),
+            "row_slices": train.row_slices,
+        }
         return RunSpec(
             name=name,
             seed=recipe.seed,
-            table=parse_table_spec(
-                "model",
-                {
-                    "size": self.model.size,
-                    "optimizer": optimizer if local is None and not solves else outer,
-                    "consistency": recipe.consistency,
-                    "microbatches": microbatches,
-                    "combine": "solver" if solves else combine,
-                    "state": self.model.state,
-                    "min_slice_bytes": min_slice_bytes,
-                    "compression": train.build_compression(),
-                    "rows": self.model.row_specs(recipe.seed),
-                    "row_slices": train.row_slices,
-                },
-            ),
+            table=parse_table_spec("model", table),
             staleness=recipe.staleness,
             batch_size=batch_size,
             elastic_microbatches=train.microbatches is None and self._is_split_invariant,

@@ -171,8 +171,6 @@ def _time_codec(
     codec = SliceCodec(TableSpec(size=len(values), compression=table.compression))
     feedback, slices = ErrorFeedback(codec, runner), range(len(codec.sizes))
     payload = feedback.encode(values).payloads
-    encode, decode = (
-        partial(feedback.encode, values),
-        partial(codec.decode, slices, payload, runner),
-    )
-    return CodecTimings(scale * _time(encode), scale * _time(decode))
+    encode = _time(partial(feedback.encode, values))
+    decode = _time(partial(codec.decode, slices, payload, runner))
+    return CodecTimings(scale * encode, scale * decode)

@@ -126,9 +126,8 @@ class PlanReport:
             named.insert(0, ("as configured", plan.configured))
         rows = [HEADER, ("one machine", *_cells(plan.one_machine, 1.0))]
         for name, option in named:
-            rows.append(
-                (name + "*" * option.too_short, *_cells(option.prediction, plan.speedup(option)))
-            )
+            cells = _cells(option.prediction, plan.speedup(option))
+            rows.append((name + "*" * option.too_short, *cells))
         return format_columns(rows, "<>>>>><")
 
     def _sizes(self) -> list[str]:

@@ -84,12 +84,9 @@ def find_variants(recipe: Recipe, dataset: Dataset) -> Variants:
     own_codec, usable, unusable = recipe.train.compression, [], {}
     for mode, settings in modes.items():
         codecs = (None, "int8", "int4") if mode != "bsp" else (None, *get_args(CodecName))
-        for codec in dict.fromkeys((*codecs, own_codec)):
-            if own_codec is not None and codec != own_codec:
-                continue
-            changes = (
-                {**settings, "train.compression": codec} if codec and not own_codec else settings
-            )
+        for codec in codecs if own_codec is None else [own_codec]:
+            added = {"train.compression": codec} if codec and not own_codec else {}
+            changes = {**settings, **added}
             name = f"{mode} {codec}" if codec else mode
             try:
                 changed = spec_of(recipe, dataset, changes) if changes else spec

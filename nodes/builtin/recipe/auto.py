@@ -80,8 +80,7 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         with mute_notes():
             dataset = load(config.model_copy(update=data), choose_sparse=False)
     if dataset.schema.tabular is not None and dataset.schema.image_spans:
-        document = image_recipe(dataset, given)
-        return document | {"data": data | document["data"]}
+        return image_recipe(dataset, given, data)
     if config.kind in TABULAR_FORMATS and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
     inherited = _inherited_model(recipe.model.weights)
@@ -89,8 +88,7 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         _check_inherited_classes(inherited, base, dataset.schema)
     own_model = own_model or inherited is not None
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
-        document = image_recipe(dataset, given)
-        return document | {"data": data | document["data"]}
+        return image_recipe(dataset, given, data)
     if dataset.schema.ids is None:
         size, patience = DataSize.of(dataset), PATIENCE
         document = {

@@ -57,11 +57,8 @@ MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
     "sandblaster": ("gradient", "bsp"),
 }
 MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
-OPERATIONAL_KEYS: dict[str, bool | set[str]] = {
-    **dict.fromkeys(("cluster", "launch", "device", "status", "checkpoint", "tracking"), True),
-    "train": {"max_restarts"},
-}
-"""The keys that do not affect the trained weights, and are therefore omitted from model files."""
+OPERATIONAL_SECTIONS = ("cluster", "launch", "device", "status", "checkpoint", "tracking")
+"""The sections that do not affect the trained weights, and are therefore omitted from model files."""
 
 
 class EarlyStoppingConfig(Section):
@@ -217,6 +214,10 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             )
         return self
 
+    def updates_per_epoch(self, examples: int) -> int:
+        """Return the number of updates in one pass over ``examples`` training examples."""
+        return -(-examples // (self.batch_size * self.local_steps))
+
     def build_optimizer(self) -> Optimizer:
         """Return the specification of the optimizer and its schedule, for shards and workers."""
         hyperparameters = {key: getattr(self, key) for key in Hyperparameters.model_fields}
@@ -310,7 +311,6 @@ class Recipe(RunSettings, _LeadingKeys):
     @model_validator(mode="after")
     def _check(self) -> Recipe:
         if self.model.reads_ids:
-            self._check_sparse()
             data = self.data
             is_tabular = not data.needs_listing and data.kind in TABULAR_FORMATS
             if is_tabular and "sparse" not in data.model_fields_set:
@@ -323,12 +323,22 @@ class Recipe(RunSettings, _LeadingKeys):
     def _rules(self) -> Iterator[tuple[str, object, str]]:
         """Yield the rules for combining keys: the key at fault, whether it is broken, and the error."""
         train, pretrain, mode = self.train, self.pretrain, self.mode
+        excludes = "cannot be combined with"
+        if self.model.reads_ids:
+            for index, layer in enumerate(self.model.layers):
+                empty = layer.type in SPARSE_TYPES and layer.frozen and self.model.weights is None
+                text = "requires model.weights: a frozen sparse layer gets no new rows"
+                yield f"model.layers.{index}.frozen", empty, text
+            # In the other modes and methods, one process would need all weights.
+            text = f'sparse layers require "gradient", in BSP, SSP or ASP, not "{mode}"'
+            yield "mode", mode != "gradient", text
+            yield "train.solver", train.solver, f"{excludes} sparse layers: remove it"
+            yield "pretrain.method", pretrain.method, f"{excludes} sparse layers: remove it"
         for key, required in (("consistency", "bsp"), ("mode", "gradient")):
             other, requires = getattr(self, key) != required, f'requires {key} = "{required}"'
             yield "train.solver", train.solver and other, requires
             remedy = "otherwise remove it and set pretrain.k"
             yield "pretrain.persistent", pretrain.persistent and other, f"{requires}: {remedy}"
-        excludes = "cannot be combined with"
         yield "train.solver", train.solver and pretrain.method, f"{excludes} pretrain.method"
         yield "train.compression", train.compression and train.solver, f"{excludes} train.solver"
         if mode == "gradient":
@@ -353,30 +363,12 @@ class Recipe(RunSettings, _LeadingKeys):
     @property
     def scheduled_train(self) -> TrainConfig:
         """`train` with the ``local_steps`` of one update of a schedule; 1 in DiLoCo."""
-        return (
-            self.train.model_copy(update={"local_steps": 1})
-            if self.mode == "diloco"
-            else self.train
-        )
+        update = {"local_steps": 1} if self.mode == "diloco" else {}
+        return self.train.model_copy(update=update)
 
-    def _check_sparse(self) -> None:
-        """Reject rows that stay empty, and methods in which one process needs all weights."""
-        for index, layer in enumerate(self.model.layers):
-            if layer.type in SPARSE_TYPES and layer.frozen and self.model.weights is None:
-                raise field_error(
-                    f"model.layers.{index}.frozen",
-                    "requires model.weights: a frozen sparse layer gets no new rows",
-                )
-        if self.mode != "gradient":
-            raise field_error(
-                "mode", f'sparse layers require "gradient", in BSP, SSP or ASP, not "{self.mode}"'
-            )
-        for key, value in (
-            ("train.solver", self.train.solver),
-            ("pretrain.method", self.pretrain.method),
-        ):
-            if value is not None:
-                raise field_error(key, "cannot be combined with sparse layers: remove it")
+    def dump_explicit(self) -> dict[str, Any]:
+        """Return the keys that were set explicitly, as JSON-serializable values."""
+        return self.model_dump(mode="json", exclude_unset=True)
 
     def dump_for_model(self) -> dict[str, object]:
         """Return the keys that determine the weights, for storing in the model file.
@@ -384,7 +376,8 @@ class Recipe(RunSettings, _LeadingKeys):
         File paths and operational keys are omitted, so that equivalent runs write identical files.
         The run's result has the full recipe.
         """
-        values = self.model_dump(mode="json", exclude=OPERATIONAL_KEYS)
+        values = self.model_dump(mode="json", exclude={*OPERATIONAL_SECTIONS})
+        del values["train"]["max_restarts"]
         data = {key: value for key, value in values["data"].items() if key not in PATH_KEYS}
         model = {key: value for key, value in values["model"].items() if key != "weights"}
         return {**values, "data": {**data, "source": self.data.kind}, "model": model}

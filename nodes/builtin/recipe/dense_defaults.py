@@ -100,10 +100,8 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     epochs = max(math.ceil(MAX_EXAMPLES / size.rows), MIN_EPOCHS)
     epochs = min(epochs, WIDE_EPOCHS if size.is_wide else MAX_EPOCHS)
     epochs = max(epochs, min(math.ceil(MIN_STEPS * batch_size / size.rows), MAX_TINY_EPOCHS))
-    chosen = {
-        "batch_size": min(batch_size, max(size.rows, given.microbatches or 1)),
-        "epochs": epochs,
-    }
+    batch_size = min(batch_size, max(size.rows, given.microbatches or 1))
+    chosen = {"batch_size": batch_size, "epochs": epochs}
     chosen |= given.model_dump(include=given.model_fields_set & chosen.keys())
     steps = chosen["epochs"] * math.ceil(size.rows / (chosen["batch_size"] * given.local_steps))
     # Adam moves every weight by about the rate, and so a unit's input in proportion to the row norm.

@@ -46,8 +46,7 @@ def infer_directory_recipe(config: DataConfig, given: Collection[str]) -> dict[s
         data["validation"] = 0.1
     with suppress_echo():  # the notes are printed when the data is loaded for training
         dataset = load_dataset(config.model_copy(update=data))
-    recipe = image_recipe(dataset, given)
-    return recipe | {"data": data | recipe["data"]}
+    return image_recipe(dataset, given, data)
 
 
 def inherited_steps(config: DataConfig, weights: Path) -> list[dict[str, Any]]:
@@ -64,14 +63,15 @@ def inherited_steps(config: DataConfig, weights: Path) -> list[dict[str, Any]]:
     return [step.model_dump(mode="json") for step in image.steps] if image else []
 
 
-def image_recipe(dataset: Dataset, given: Collection[str]) -> dict[str, Any]:
+def image_recipe(dataset: Dataset, given: Collection[str], data: dict[str, Any]) -> dict[str, Any]:
     """Return a recipe document with a convolutional network for a dataset that has images.
 
     Args:
         dataset: The prepared data.
         given: The dotted keys that the user set.
+        data: The keys of the section `data` that have been inferred so far.
     """
-    rows, data = dataset.examples, {}
+    rows, data = dataset.examples, dict(data)
     batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 64
     epochs = min(math.ceil(TARGET_EXAMPLES / rows), USUAL_EPOCHS)
     epochs = min(max(math.ceil(MIN_STEPS * batch_size / rows), epochs, MIN_EPOCHS), MAX_EPOCHS)
@@ -86,16 +86,9 @@ def image_recipe(dataset: Dataset, given: Collection[str]) -> dict[str, Any]:
             "--set data.augment.shift=0 turns that off"
         )
     layers = [*_normalization(dataset), *_layers(dataset.schema, dropout=not solves)]
-    recipe = {
-        "data": data,
-        "model": {"layers": layers, "init": "glorot"},
-        "train": {
-            "optimizer": "adam",
-            "learning_rate": 0.001,
-            "batch_size": batch_size,
-            "epochs": epochs,
-        },
-    }
+    optimizer = {"optimizer": "adam", "learning_rate": 0.001}
+    train = {**optimizer, "batch_size": batch_size, "epochs": epochs}
+    recipe = {"data": data, "model": {"layers": layers, "init": "glorot"}, "train": train}
     if len(dataset.validation) and not solves:
         recipe["early_stopping"] = {"patience": PATIENCE, "restore_best": True}
     return recipe

@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -82,28 +83,21 @@ def load_recipe(
         ConfigurationError: The recipe is missing or invalid. The message has one line per error.
         DataError: The data to infer keys from cannot be read.
     """
+    flags = dict(flags or {})
     if isinstance(recipe, Mapping):
         name, document, stem = "recipe", dict[str, Any](recipe), "recipe"
     else:
-        given = {key for key, value in (flags or {}).items() if value is not None}
+        given = {key for key, value in flags.items() if value is not None}
         given |= {text.partition("=")[0].strip() for text in sets}
         name, document, stem = _resolve(str(recipe), is_data="data.source" in given)
     model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
     if "model" in document:
         document |= model_override
 
-    flags = dict(flags or {})
+    layers = partial(load, name=name, environ=environ, aliases=ENV_ALIASES, sets=sets, flags=flags)
 
     def merged(document: Mapping[str, object]) -> LoadedConfig[Recipe]:
-        return load(
-            Recipe,
-            document={"name": stem, **document},
-            name=name,
-            environ=environ,
-            aliases=ENV_ALIASES,
-            sets=sets,
-            flags=flags,
-        )
+        return layers(Recipe, document={"name": stem, **document})
 
     preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
     if preliminary.config.data.needs_listing:
@@ -168,11 +162,8 @@ def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
     A momentum in the recipe file `name` is allowed, so that `--set train.optimizer=adam` works.
     """
     train, source = loaded.config.train, loaded.provenance["train.momentum"]
-    if (
-        source not in (name, DEFAULT)
-        and train.momentum
-        and train.optimizer not in MOMENTUM_OPTIMIZERS
-    ):
+    ignored = train.momentum and train.optimizer not in MOMENTUM_OPTIMIZERS
+    if ignored and source not in (name, DEFAULT):
         raise ConfigurationError(
             f"{source}: train.momentum: {train.optimizer} does not use it: set train.optimizer to "
             "momentum or nesterov"
@@ -186,11 +177,8 @@ def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any]
     """
     path = parse_path(recipe)
     if recipe in bundled_recipes():
-        return (
-            f"{recipe}.toml",
-            parse_document(bundled_recipe_text(recipe).encode(), f"{recipe}.toml"),
-            recipe,
-        )
+        name = f"{recipe}.toml"
+        return name, parse_document(bundled_recipe_text(recipe).encode(), name), recipe
     if is_data_path(path):
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
@@ -240,7 +228,7 @@ def _reject_run_directory(directory: Path) -> None:
 
 def recipe_file(recipe: Recipe, run: str) -> bytes:
     """Return the content of a run's `RECIPE_FILE`: the keys that were set explicitly."""
-    text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
+    text = to_toml(recipe.dump_explicit())
     return f"{RECIPE_HEADER}{run}.\n{text}".encode()
 
 
@@ -289,16 +277,10 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
     Paths under `data.root` stay relative, because another machine may have another root.
     """
     data = recipe.data
-    path_keys = [
-        key
-        for key in PATH_KEYS
-        if key == "root" or not _is_under_root(data.root, getattr(data, key))
-    ]
-    sections = {
-        "data": make_absolute(data, path_keys),
-        "model": make_absolute(recipe.model, ["weights"]),
-    }
-    return recipe.with_absolute_paths().model_copy(update=sections)
+    elsewhere = [key for key in PATH_KEYS if not _is_under_root(data.root, getattr(data, key))]
+    data = make_absolute(data, ["root", *elsewhere])
+    model = make_absolute(recipe.model, ["weights"])
+    return recipe.with_absolute_paths().model_copy(update={"data": data, "model": model})
 
 
 def _is_under_root(root: Path | None, path: Path | None) -> bool:

@@ -8,7 +8,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -76,38 +76,34 @@ def _pinned(cores: set[int]) -> Iterator[None]:
             os.sched_setaffinity(0, before)
 
 
+@dataclass(eq=False, repr=False)
 class Attempt(ProgressDisplay):
     """Trains a trial from its latest checkpoint, or else from the start.
 
     The callbacks are called on other threads.
 
-    Args:
-        trial: What to train.
+    Attributes:
+        trial: What to train. It has no outcome yet.
         recipe: Its recipe.
         directory: Its directory.
         on_score: Called with an epoch and its validation metric.
         on_message: Called with each message of the running session.
         on_end: Called last, when the peers have been stopped.
-
-    Attributes:
-        trial: The trial, without an outcome.
         run: The latest status of its run; None until its peers have joined.
         pruned_at: The epoch and the score at which `prune` was called, if it was.
     """
 
-    def __init__(
-        self,
-        trial: Trial,
-        recipe: Recipe,
-        directory: Path,
-        on_score: Callable[[Attempt, int, float], None],
-        on_message: Callable[[Attempt, str], None],
-        on_end: Callable[[Attempt], None],
-    ) -> None:
-        self.trial, self._recipe, self._directory = trial, recipe, directory
-        self._on_score, self._on_message, self._on_end = on_score, on_message, on_end
-        self.run: RunDocument | None = None
-        self.pruned_at: tuple[int, float] | None = None
+    trial: Trial
+    recipe: Recipe
+    directory: Path
+    on_score: Callable[[Attempt, int, float], None]
+    on_message: Callable[[Attempt, str], None]
+    on_end: Callable[[Attempt], None]
+    run: RunDocument | None = None
+    pruned_at: tuple[int, float] | None = None
+
+    def __post_init__(self) -> None:
+        trial, recipe, directory = self.trial, self.recipe, self.directory
         try:
             checkpoint = load_latest(directory, lambda _: None)
         except BadCheckpoint:
@@ -116,7 +112,6 @@ class Attempt(ProgressDisplay):
         name = new_run_name(f"{recipe.name[:48]}-trial{trial.number}")
         self._result = Result(checkpoint.spec.name if checkpoint else name, recipe.name)
         self._session = TrainingSession(self._result, output=directory, checkpoint=checkpoint)
-        self._session.outlives = False  # a trial is of no use without its search
         self._session_run = SessionRun(self._session, self)
         self._cleanup = contextlib.ExitStack()
         self._error: BaseException | None = None
@@ -124,9 +119,9 @@ class Attempt(ProgressDisplay):
     @property
     def may_hold_partial_resources(self) -> bool:
         """True while a cluster manager may have started only some of the peers that the run needs."""
-        cluster = self._recipe.cluster
+        cluster = self.recipe.cluster
         several = cluster.dedicated or cluster.worker_count > 1
-        return self.run is None and several and self._recipe.launch.on != "local"
+        return self.run is None and several and self.recipe.launch.on != "local"
 
     def start(
         self,
@@ -155,28 +150,28 @@ class Attempt(ProgressDisplay):
                 stack.enter_context(record_outcome(self._result))
                 stack.enter_context(self._session)
                 with abortable:
-                    self._session.prepare(self._recipe, dataset=dataset, slot=slot)
+                    self._session.prepare(self.recipe, dataset=dataset, slot=slot)
                 self._cleanup = stack.pop_all()
             name = self._result.run
             threading.Thread(target=copy_context().run, args=(self._train,), name=name).start()
 
     def _train(self) -> None:
         try:
-            with redirect_echo(lambda text: self._on_message(self, text)), self._cleanup:
+            with redirect_echo(lambda text: self.on_message(self, text)), self._cleanup:
                 self._session_run()
                 self._session_run.outcome.result()
         except BaseException as error:
             self._error = error
-        self._on_end(self)
+        self.on_end(self)
 
     def __call__(self, event: Event) -> None:
         """Follow the events of the run."""
         if event["kind"] == "progress":
             self.run = event["run"]
         elif event["kind"] == "validation" and is_compared(event["epoch"]):
-            score = event["metrics"].get(self._recipe.early_stopping.metric)
+            score = event["metrics"].get(self.recipe.early_stopping.metric)
             if score is not None:
-                self._on_score(self, event["epoch"], score)
+                self.on_score(self, event["epoch"], score)
 
     def prune(self, epoch: int, score: float) -> None:
         """Stop the run for good."""
@@ -194,7 +189,7 @@ class Attempt(ProgressDisplay):
             TryAgain: The attempt was stopped or lost its peers, so the trial has no outcome yet.
             ParamserverError: Something that is not particular to this trial is wrong.
         """
-        result, metric = self._result, self._recipe.early_stopping.metric
+        result, metric = self._result, self.recipe.early_stopping.metric
         scores = zip(
             result.history.get("epoch", ()), result.history.get(f"val_{metric}", ()), strict=False
         )
@@ -219,7 +214,7 @@ class Attempt(ProgressDisplay):
         """Return the validation metrics of the weights in the run's model file."""
         found: Any = self._result.validation and self._result.validation["last"]
         if self._result.restored_epoch is not None:
-            found = read_validation(self._directory / BEST_FILE)
+            found = read_validation(self.directory / BEST_FILE)
         return dict(found["metrics"]) if found else None
 
     def _failed_by_its_values(self, error: BaseException) -> bool:

@@ -22,7 +22,7 @@ PER_RUN_MESSAGES = ("run ", "status page: ", "stopping gracefully", "<Dataset ")
 
 
 class Display:
-    """Shows a search. Use it as a context manager, on one thread.
+    """Shows the progress of a search. Only one thread may use it.
 
     Args:
         trials: The number of trials.
@@ -35,12 +35,6 @@ class Display:
         self._trials, self._metric, self._maximize, self._live = trials, metric, maximize, live
         self._written_at = self._drawn_at = time.monotonic()
         self._notes: set[str] = set()
-
-    def __enter__(self) -> Display:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        draw_status("")
 
     @contextlib.contextmanager
     def starting(self, trial: Trial) -> Iterator[None]:
@@ -75,9 +69,8 @@ class Display:
         if now - self._drawn_at < REDRAW_INTERVAL:
             return
         self._drawn_at = now
-        ended = ranked(
-            (one for one in trials if one.status != "unfinished"), maximize=self._maximize
-        )
+        ended = [one for one in trials if one.status != "unfinished"]
+        ended = ranked(ended, maximize=self._maximize)
         text = f"{len(ended)}/{self._trials} finished"
         if ended and ended[0].status == "done":
             text += f", best {self._metric} {format_score(ended[0].score)}"

@@ -8,21 +8,19 @@ from typing import Any
 
 from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.driver.arguments import (
+    RecipeArguments,
     RecipeSource,
     keyword_flags,
-    open_recipe,
     sort_sources,
     source_name,
 )
-from nodes.builtin.driver.notebook import echo_for_notebooks
+from nodes.builtin.driver.notebook import reporting
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.search.report import SearchResult
 from nodes.builtin.search.session import SearchSession
 from nodes.builtin.search.space import parse_space
 from nodes.run.session_thread import reraise_signal
-from paramserver.base.wording import suppress_echo
-from paramserver.errors import NotReady, UserError
-from paramserver_kernels.errors import KernelError
+from paramserver.errors import UserError
 
 CALLER = "paramserver.search"
 
@@ -92,20 +90,17 @@ def search(
     flags = keyword_flags(CALLER, overrides, search.__kwdefaults__)
     flags |= {"early_stopping.metric": metric} if metric is not None else {}
     session = SearchSession(SearchResult(source_name(source)), output, resume, parallel)
-    try:
-        with echo_for_notebooks() if progress else suppress_echo(), session.open():
-            if resume is not None:
-                session.resume((), flags, trials)
-            else:
-                session.check_unused()
-                where = session.directory, session.track_file
-                with open_recipe(CALLER, source, data, model, flags, *where) as (loaded, schema):
-                    if schema is not None:
-                        raise UserError(f"{CALLER}: pass a data frame or arrays, not a Dataset")
-                    session.create(loaded, space, sampler, trials, prune)
-            session.run(live=progress)
-    except KernelError as error:
-        raise NotReady(str(error)) from error
+    with reporting(progress=progress), session.lock:
+        if resume is not None:
+            session.resume((), flags, trials)
+        else:
+            session.check_unused()
+            given = RecipeArguments(CALLER, source, data, model, flags)
+            with given.open(session.directory, session.lock.track) as (loaded, schema):
+                if schema is not None:
+                    raise UserError(f"{CALLER}: pass a data frame or arrays, not a Dataset")
+                session.create(loaded, space, sampler, trials, prune)
+        session.run(live=progress)
     if session.signals:
         reraise_signal(session.signals[0], "the search", session.directory)
     return session.result

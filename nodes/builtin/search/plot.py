@@ -20,6 +20,8 @@ STYLES: dict[str, dict[str, Any]] = {
     "done": {"color": "#1f77b4", "zorder": 3},
     "best": {"color": "#e6770b", "zorder": 4},
 }
+Groups = dict[str, Sequence[Trial]]
+"""The trials that have a score, by the name of their style in `STYLES`."""
 
 
 def draw_plot(trials: Sequence[Trial], space: Space, metric: str) -> bytes:
@@ -50,15 +52,14 @@ def draw_plot(trials: Sequence[Trial], space: Space, metric: str) -> bytes:
     _draw_curves(axes[0], groups, metric)
     for panel, key in zip(axes[1:], space, strict=True):
         _draw_scores(panel, groups, failed, key, space[key], metric)
-    figure.legend(
-        *axes[1].get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False
-    )
+    handles, labels = axes[1].get_legend_handles_labels()
+    figure.legend(handles, labels, loc="outside upper center", ncols=4, frameon=False)
     image = io.BytesIO()
     figure.savefig(image, format="png", dpi=120)
     return image.getvalue()
 
 
-def _draw_curves(panel: Any, groups: dict[str, Sequence[Trial]], metric: str) -> None:
+def _draw_curves(panel: Any, groups: Groups, metric: str) -> None:
     for name, trials in groups.items():
         for trial in trials:
             marker, width = "o" if len(trial.curve) == 1 else "", 2.2 if name == "best" else 1.0
@@ -70,12 +71,7 @@ def _draw_curves(panel: Any, groups: dict[str, Sequence[Trial]], metric: str) ->
 
 
 def _draw_scores(
-    panel: Any,
-    groups: dict[str, Sequence[Trial]],
-    failed: Sequence[Trial],
-    key: str,
-    dimension: Dimension,
-    metric: str,
+    panel: Any, groups: Groups, failed: Sequence[Trial], key: str, dimension: Dimension, metric: str
 ) -> None:
     def positions(trials: Sequence[Trial]) -> list[float]:
         values = [trial.params[key] for trial in trials]

@@ -10,18 +10,17 @@ import queue
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import replace
-from pathlib import Path
+from dataclasses import dataclass, replace
 
 from nodes.builtin.search.attempt import Attempt, delete_weights, place, trial_directory
 from nodes.builtin.search.display import Display
 from nodes.builtin.search.journal import Journal
-from nodes.builtin.search.records import Trial, ranked
+from nodes.builtin.search.records import Settings, Trial, ranked
 from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import TrialRecipes
 from nodes.errors import InvalidPoint
 from nodes.run.session_thread import handle_signals
-from paramserver.base.wording import echo
+from paramserver.base.wording import draw_status, echo
 from paramserver.cli.signals import Interrupted
 from paramserver.errors import NotReady, ParamserverError, UserError
 
@@ -31,38 +30,33 @@ REFRESH_INTERVAL = 0.2
 """Seconds between updates of the display."""
 
 
+@dataclass(eq=False, repr=False)
 class SearchRunner:
-    """Runs a search until it has ``trials`` outcomes, is stopped, or fails.
-
-    Args:
-        variants: Builds the trials' recipes.
-        study: Chooses and prunes them.
-        journal: Records them. Its unfinished trials run first.
-        display: Shows the progress.
-        trials: The number of trials.
-        parallel: The number of trials at a time.
-        on_start: Called whenever a trial has started.
+    """Runs a search until every trial has an outcome, or until the search is stopped or fails.
 
     Attributes:
+        settings: The search.
+        variants: Builds the trials' recipes.
+        journal: Records the trials. Its unfinished trials run first.
+        display: Shows the progress.
+        parallel: The number of trials at a time.
+        on_start: Called whenever a trial has started.
         signals: The termination signals that arrived during `run`.
     """
 
-    def __init__(
-        self,
-        variants: TrialRecipes,
-        study: Study,
-        journal: Journal,
-        display: Display,
-        *,
-        trials: int,
-        parallel: int,
-        on_start: Callable[[], None],
-    ) -> None:
-        self._variants, self._study, self._journal = variants, study, journal
-        self._display, self._trials, self._on_start = display, trials, on_start
-        self._directory: Path = journal.path.parent
-        self._waiting = [one for one in journal.trials.values() if one.status == "unfinished"]
-        self._slots = min(parallel, trials - len(journal.trials) + len(self._waiting))
+    settings: Settings
+    variants: TrialRecipes
+    journal: Journal
+    display: Display
+    parallel: int
+    on_start: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        trials, seed = self.journal.trials.values(), self.variants.recipe.seed
+        self._study = Study(self.settings, trials, maximize=self.variants.maximize, seed=seed)
+        self._directory = self.journal.path.parent
+        self._waiting = [one for one in trials if one.status == "unfinished"]
+        self._slots = min(self.parallel, self.settings.trials - len(trials) + len(self._waiting))
         self._active: dict[int, Attempt] = {}
         self._lost: Counter[int] = Counter()
         # Reentrant, as a signal handler needs. It holds a few messages per epoch of a running trial.
@@ -78,8 +72,8 @@ class SearchRunner:
             ParamserverError: An error that is not particular to one trial ended the search. The
                 other trials were stopped gracefully.
         """
-        self._delete_losers(*self._journal.trials.values())
-        with handle_signals(self._on_signal) as self.signals, self._display:
+        self._delete_losers(*self.journal.trials.values())
+        with handle_signals(self._on_signal) as self.signals:
             while self._active or self._has_work:
                 try:
                     self._step()
@@ -87,17 +81,18 @@ class SearchRunner:
                     self._error = self._error or error
                     if not self._stopping or not isinstance(error, Exception | Interrupted):
                         self._stop("the search ended")
+            draw_status("")
         if self._error is not None and not self.signals:
             raise self._error
 
     @property
     def _has_work(self) -> bool:
-        remaining = self._waiting or len(self._journal.trials) < self._trials
+        remaining = self._waiting or len(self.journal.trials) < self.settings.trials
         return bool(remaining) and not self._stopping
 
     def _step(self) -> None:
         """Handle a message, or else start a trial, or else wait for a message."""
-        self._display.refresh(self._journal.trials.values(), self._active.values())
+        self.display.refresh(self.journal.trials.values(), self._active.values())
         free = set(range(self._slots)) - self._active.keys()
         # Trials that each got some of their peers on a full cluster would wait for each other.
         queued = any(attempt.may_hold_partial_resources for attempt in self._active.values())
@@ -113,11 +108,11 @@ class SearchRunner:
     def _start(self, slot: int) -> None:
         if not self._waiting:
             self._waiting.append(self._study.ask())
-            self._journal.append(self._waiting[0])
+            self.journal.append(self._waiting[0])
         trial = self._waiting.pop(0)
         try:
             with self._abortable():
-                recipe, dataset = self._variants.build(trial.params)
+                recipe, dataset = self.variants.build(trial.params)
         except InvalidPoint as error:
             self._record(replace(trial, status="failed", error=str(error)))
             return
@@ -128,15 +123,15 @@ class SearchRunner:
             recipe,
             trial_directory(self._directory, trial.number),
             on_score=lambda one, epoch, score: send(lambda: self._judge(one, epoch, score)),
-            on_message=lambda one, text: send(lambda: self._display.relay(one.trial, text)),
+            on_message=lambda one, text: send(lambda: self.display.relay(one.trial, text)),
             on_end=lambda one: send(lambda: self._finish(slot, one)),
         )
-        with self._display.starting(trial):
+        with self.display.starting(trial):
             attempt.start(dataset, slot, cores, self._abortable())
             self._active[slot] = attempt
         if self._stopping:  # a signal arrived just before
             attempt.stop("the search ended")
-        self._on_start()
+        self.on_start()
 
     def _judge(self, attempt: Attempt, epoch: int, score: float) -> None:
         if attempt.pruned_at is None and attempt.run is not None and not self._stopping:
@@ -162,14 +157,14 @@ class SearchRunner:
 
     def _record(self, trial: Trial) -> None:
         former = self._best()
-        self._journal.append(trial)
+        self.journal.append(trial)
         self._study.tell(trial)
         self._delete_losers(trial, *filter(None, [former]))
-        self._display.ended(trial, is_best=trial == self._best())
+        self.display.ended(trial, is_best=trial == self._best())
 
     def _best(self) -> Trial | None:
-        done = (trial for trial in self._journal.trials.values() if trial.status == "done")
-        return next(iter(ranked(done, maximize=self._variants.maximize)), None)
+        done = (trial for trial in self.journal.trials.values() if trial.status == "done")
+        return next(iter(ranked(done, maximize=self.variants.maximize)), None)
 
     def _delete_losers(self, *trials: Trial) -> None:
         best = self._best()

@@ -19,11 +19,9 @@ from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
 from nodes.builtin.search.report import SearchResult, format_csv, format_score, row_of
 from nodes.builtin.search.runner import SearchRunner
 from nodes.builtin.search.space import Space, count_points, grid_point, probe_points
-from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import (
     TrialRecipes,
     check_keys,
-    document_of,
     resumed_recipe,
     with_validation,
 )
@@ -49,7 +47,7 @@ MAX_PARALLEL = 64
 
 
 class SearchSession:
-    """One search: `open` its directory, `create` or `resume` it there, and `run` it.
+    """One search: enter its `lock`, call `create` or `resume`, and then call `run`.
 
     Args:
         result: Updated as the search progresses.
@@ -59,6 +57,8 @@ class SearchSession:
 
     Attributes:
         directory: The search's directory.
+        lock: A context manager that locks the directory. If no trial ever starts, it removes the
+            files that were passed to its ``track`` method.
         signals: The termination signals that stopped it.
 
     Raises:
@@ -77,9 +77,8 @@ class SearchSession:
             raise UserError(f"--parallel {parallel}: must be an integer from 1 to {MAX_PARALLEL}")
         if output is not None and resume is not None:
             raise UserError("--output: a search is resumed in its own directory")
-        self.directory = parse_path(
-            resume or output or RUNS / new_run_name(f"{result.recipe}-search")
-        )
+        default = RUNS / new_run_name(f"{result.recipe}-search")
+        self.directory = parse_path(resume or output or default)
         if isinstance(self.directory, ObjectUrl):
             raise UserError(f"{self.directory}: a search needs a directory on a file system")
         if resume is not None and not (self.directory / JOURNAL_FILE).exists():
@@ -88,19 +87,9 @@ class SearchSession:
             import_optional(package, "a search", "search")
         self.result, self._parallel = result, parallel
         self.signals: list[signal.Signals] = []
-        self._lock = RunDirectory(self.directory, resuming=resume is not None)
+        self.lock = RunDirectory(self.directory, resuming=resume is not None)
         self._journal = Journal(self.directory)
         self._prepared: tuple[Settings, TrialRecipes] | None = None
-
-    @contextlib.contextmanager
-    def open(self) -> Iterator[None]:
-        """Lock the directory. If no trial ever starts, what was created in it is removed."""
-        with self._lock:
-            yield
-
-    def track_file(self, path: Path) -> None:
-        """Register a new file in the directory for removal if no trial ever starts."""
-        self._lock.track(path)
 
     def check_unused(self) -> None:
         """Raise `UserError` if the directory holds a search; call this before writing to it."""
@@ -134,8 +123,8 @@ class SearchSession:
             variants.build(point)
         prune = prune if prune is not None else chosen != "grid"
         data = variants.dataset.fingerprint()
-        settings = Settings(document_of(recipe), space, chosen, count, prune, workers, data)
-        self.track_file(self._journal.path)
+        settings = Settings(recipe.dump_explicit(), space, chosen, count, prune, workers, data)
+        self.lock.track(self._journal.path)
         self._journal.append(settings)
         self._prepared = settings, variants
 
@@ -149,9 +138,8 @@ class SearchSession:
         recipe = resumed_recipe(settings.recipe, sets, flags)
         _check_recipe(recipe, settings.space)
         self.result.recipe = recipe.name
-        _, count = choose_sampler(
-            settings.space, settings.sampler, settings.trials if trials is None else trials
-        )
+        wanted = settings.trials if trials is None else trials
+        _, count = choose_sampler(settings.space, settings.sampler, wanted)
         if count < len(self._journal.trials):
             raise UserError(f"--trials {trials}: {len(self._journal.trials)} have already started")
         variants = TrialRecipes(recipe, settings.workers)
@@ -183,15 +171,8 @@ class SearchSession:
         self.result.metric = metric = recipe.early_stopping.metric
         self.result.keys = list(settings.space)
         self._announce(settings, variants)
-        runner = SearchRunner(
-            variants,
-            Study(settings, journal.trials.values(), maximize=maximize, seed=recipe.seed),
-            journal,
-            Display(settings.trials, metric, maximize=maximize, live=live),
-            trials=settings.trials,
-            parallel=self._parallel,
-            on_start=self._keep,
-        )
+        display = Display(settings.trials, metric, maximize=maximize, live=live)
+        runner = SearchRunner(settings, variants, journal, display, self._parallel, self._keep)
         try:
             with record_error(self.result):
                 try:
@@ -214,7 +195,7 @@ class SearchSession:
 
     def _keep(self) -> None:
         if self.result.output is None:
-            self._lock.keep()
+            self.lock.keep()
             self.result.output = str(self.directory)
             with contextlib.suppress(OSError):  # it would hide that the search was killed
                 (self.directory / RESULT_FILE).unlink()
@@ -256,7 +237,7 @@ class SearchSession:
         result, model = self.result, self.directory / BEST_FILE
         result.best, result.test_metrics = row_of(best), best.test
         recipe, _ = variants.build(best.params)
-        result.settings, document = recipe.dump(), document_of(recipe)
+        result.settings, document = recipe.dump(), recipe.dump_explicit()
         document.pop("launch", None)  # the recipe gives the same model wherever it runs
         header = f"# Trial {best.number}: validation {result.metric} {format_score(best.score)}.\n"
         result.recipe_file = self._write(BEST_RECIPE_FILE, (header + to_toml(document)).encode())

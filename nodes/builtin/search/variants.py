@@ -11,7 +11,7 @@ import numpy as np
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_tabular_schema
-from nodes.builtin.recipe.config import OPERATIONAL_KEYS, Recipe
+from nodes.builtin.recipe.config import OPERATIONAL_SECTIONS, Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.space import Point, format_point
 from nodes.errors import InvalidPoint
@@ -33,21 +33,12 @@ LOSS_KEYS = ("model.loss", "model.outputs", "train.class_weights")
 """The keys that define the validation loss."""
 METRICS = ("loss", "accuracy")
 METRIC_KEYS = ("early_stopping.metric", "early_stopping.mode")
-FIXED_KEYS = (
-    "name",
-    "train.max_restarts",
-    *(key for key, all_ in OPERATIONAL_KEYS.items() if all_ is True),
-)
-
-
-def document_of(recipe: Recipe) -> dict[str, Any]:
-    """Return the keys of a recipe that are set explicitly."""
-    return recipe.model_dump(mode="json", exclude_unset=True)
+FIXED_KEYS = ("name", "train.max_restarts", *OPERATIONAL_SECTIONS)
 
 
 def override(recipe: Recipe, flags: Mapping[str, object]) -> Recipe:
     """Return a recipe with some keys replaced; the environment has already been applied to it."""
-    return load_recipe(document_of(recipe), flags=flags, environ={}).config
+    return load_recipe(recipe.dump_explicit(), flags=flags, environ={}).config
 
 
 def with_validation(recipe: Recipe) -> Recipe:
@@ -82,7 +73,8 @@ def resumed_recipe(
         ConfigurationError: The recipe is invalid, or an override would change the trials' results.
     """
     before = load_recipe(stored, environ={}).config
-    recipe = load_recipe(restorable_keys(document_of(before), flags), sets=sets, flags=flags).config
+    document = restorable_keys(before.dump_explicit(), flags)
+    recipe = load_recipe(document, sets=sets, flags=flags).config
     old, new = flatten(before.dump_for_model()), flatten(recipe.dump_for_model())
     for key in sorted(old.keys() | new.keys()):
         if old.get(key) != new.get(key):
@@ -200,7 +192,7 @@ class TrialRecipes:
 
 def _count_steps(recipe: Recipe, dataset: Dataset) -> int:
     train = recipe.scheduled_train
-    return train.epochs * -(-dataset.examples // (train.batch_size * train.local_steps))
+    return train.epochs * train.updates_per_epoch(dataset.examples)
 
 
 def _data_key(recipe: Recipe) -> str:

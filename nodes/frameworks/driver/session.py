@@ -127,7 +127,7 @@ class ScriptSession(Session[ScriptTask]):
 
         async with self._cluster(page) as (peer, bootstrap):
             peers = LaunchedPeers(
-                config, launch, peer, bootstrap, roster.review, own=not self._joined
+                config.cluster, launch, peer, bootstrap, roster.review, own=not self._joined
             )
             service = ScriptService(
                 roster, result.run, peer, peers.supervisor, launched, self._show

@@ -98,8 +98,9 @@ class HostedRun:
         checkpoint = [name for name in files if name.startswith(f"{CHECKPOINTS_DIR}/")]
         start = [*checkpoint, ROWS_INPUT]
         initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.state.checkpoint else start)]
-        fresh = [name for name in initial if not (writer.directory / name).exists()]
-        writer.download({name: files[name] for name in fresh if name in files})
+        absent = (name for name in initial if not (writer.directory / name).exists())
+        fresh = {name: files[name] for name in absent if name in files}
+        writer.download(fresh)
         fingerprint = read(FINGERPRINT_INPUT).decode(errors="replace")
         read(DATA_PREFIX + fingerprint)  # so that it cannot name other data in this machine's cache
         dataset = Dataset.open(fingerprint, lambda digest: read(DATA_PREFIX + digest), recipe.name)
@@ -110,9 +111,7 @@ class HostedRun:
             weights = np.frombuffer(content, np.float32, len(content) // 4).copy()
         name = checkpoint[0].split("/")[1] if checkpoint else None
         writer.inheritable.update(filter(None, [name]))
-        rows = (
-            writer.directory / ROWS_INPUT if ROWS_INPUT in fresh and ROWS_INPUT in files else None
-        )
+        rows = writer.directory / ROWS_INPUT if ROWS_INPUT in fresh else None
         self._session.take_over(
             recipe,
             dataset,
@@ -157,10 +156,8 @@ def main(job_file: str, lifeline: int) -> int:
     with contextlib.suppress(OSError):  # if memory runs out, Linux kills this, not the shard
         Path("/proc/self/oom_score_adj").write_text("1000")
     start_logging(verbose=False)
-    job, info = (
-        DriverJob.model_validate_json(Path(job_file).read_bytes()),
-        read_bootstrap_info(lifeline),
-    )
+    job = DriverJob.model_validate_json(Path(job_file).read_bytes())
+    info = read_bootstrap_info(lifeline)
     with Cache.default().scratch() as directory:
 
         async def drive() -> None:

@@ -82,8 +82,6 @@ def read_result(state: RunState, directory: Path) -> Result:
     result.output, result.exit_code = str(directory), state.exit_code
     result.model_file = result.model_file and str(directory / MODEL_FILE)
     result.checkpoint = state.checkpoint and str(directory / CHECKPOINTS_DIR / state.checkpoint)
-    resumes = state.checkpoint is not None and state.status != "done"
-    result.resume = (
-        shlex.join(["paramserver", "train", "--resume", str(directory)]) if resumes else None
-    )
+    command = shlex.join(["paramserver", "train", "--resume", str(directory)])
+    result.resume = command if state.checkpoint is not None and state.status != "done" else None
     return result

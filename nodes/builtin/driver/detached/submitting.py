@@ -58,13 +58,8 @@ async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
     """Hand a run to the cluster, which starts a driver for it."""
     async with _connect(plan.task.recipe, join) as runs:
         await _submit(runs, plan, None)
-    command = [
-        "paramserver",
-        "runs",
-        "attach",
-        plan.run,
-        *join_options(plan.task.recipe.cluster, join),
-    ]
+    options = join_options(plan.task.recipe.cluster, join)
+    command = ["paramserver", "runs", "attach", plan.run, *options]
     echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
 
 

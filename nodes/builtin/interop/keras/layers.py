@@ -112,15 +112,8 @@ def _dense(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     weights = take(layer, weight=(features, units), bias=(units,) if has_bias(layer) else None)
     steps = [math.prod(outer)] if outer else []
     rows = net.reshape(net.arrange(x), (*steps, features))
-    y = add_activated(
-        net,
-        layer,
-        "dense",
-        rows,
-        weights=weights,
-        units=units,
-        time_distributed=bool(outer) or None,
-    )
+    keys = {"units": units, "time_distributed": bool(outer) or None}
+    y = add_activated(net, layer, "dense", rows, weights=weights, **keys)
     y = net.reshape(Tensor.plain(y.name, (*steps, units)), (*outer, units))
     return finish(net, layer, replace(y, mask=x.mask))
 

@@ -72,11 +72,8 @@ def _filters(kernel: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 def _convolution(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    channels, filters, groups = (
-        x.stored[0],
-        layer.options["filters"],
-        layer.options.get("groups", 1),
-    )
+    channels, filters = x.stored[0], layer.options["filters"]
+    groups = layer.options.get("groups", 1)
     shape = [*size, channels // groups, filters]
     if net.version == 1 and layer.weights:
         name, kernel = layer.weights[0]

@@ -57,11 +57,10 @@ def keras_loss(training: Any, names: Sequence[str], index: int) -> KerasLoss:
 
     loss, weight = (select((training or {}).get(key)) for key in ("loss", "loss_weights"))
     options = {}
-    if isinstance(loss, dict):
-        is_function = isinstance(loss["config"], str)
-        loss, options = (
-            (loss["config"], {}) if is_function else (loss["class_name"], loss["config"])
-        )
+    if isinstance(loss, dict) and isinstance(loss["config"], str):  # a function
+        loss = loss["config"]
+    elif isinstance(loss, dict):
+        loss, options = loss["class_name"], loss["config"]
     return KerasLoss(str(loss or ""), dict(options), 1.0 if weight is None else float(weight))
 
 
@@ -78,11 +77,9 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Mod
     last = net.layers.get(y.name, {})
     function = last.get("activation") if last.get("type") == "activation" else None
     logits = Tensor(last["inputs"][0], y.shape, y.order) if function else y
-    if given.options.get("from_logits") and function not in ("softmax", "sigmoid") and wanted:
+    takes_logits = given.options.get("from_logits") and function not in ("softmax", "sigmoid")
+    if takes_logits and wanted:
         function, logits = "softmax" if wanted == "cross_entropy" else "sigmoid", y
-        takes_logits = True
-    else:
-        takes_logits = False
     loss: Loss = "mean_absolute_error" if wanted == "mean_absolute_error" else "mean_squared_error"
     is_vector = alone and y.shape[-1] == max(y.shape) and sum(size > 1 for size in y.shape) <= 1
     if wanted != loss and function == "softmax" and is_vector and y.shape[-1] > 1:

@@ -72,7 +72,6 @@ def _add_values(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> N
     ]
     y = g("Concat", *parts, axis=1)
     if (target := trained.schema.target) is not None:
-        y = g(
-            "Add", g("Mul", y, np.array(target.std, np.float32)), np.array(target.mean, np.float32)
-        )
+        y = g("Mul", y, np.array(target.std, np.float32))
+        y = g("Add", y, np.array(target.mean, np.float32))
     g.output("predictions", y, np.float32, (trained.model.width,))

@@ -30,6 +30,10 @@ def element_type(dtype: npt.DTypeLike) -> int:
     return int(helper.np_dtype_to_tensor_dtype(np.dtype(dtype)))
 
 
+def _value_info(name: str, dtype: npt.DTypeLike, shape: Sequence[int], doc: str = "") -> Any:
+    return helper.make_tensor_value_info(name, element_type(dtype), [BATCH, *shape], doc)
+
+
 class OnnxGraph:
     """An ONNX graph under construction.
 
@@ -57,18 +61,14 @@ class OnnxGraph:
     def input(self, name: str, dtype: npt.DTypeLike, shape: Sequence[int], doc: str) -> Tensor:
         """Declare an input of the shape [batch, *shape]."""
         name = self._unique(name)
-        self._inputs.append(
-            helper.make_tensor_value_info(name, element_type(dtype), [BATCH, *shape], doc)
-        )
+        self._inputs.append(_value_info(name, dtype, shape, doc))
         return name
 
     def output(self, name: str, x: Tensor, dtype: npt.DTypeLike, shape: Sequence[int]) -> None:
         """Declare an output of the shape [batch, *shape]; a name that an input has gets a `_`."""
         name = self._unique(name)
         self._nodes.append(helper.make_node("Identity", [x], [name]))
-        self._outputs.append(
-            helper.make_tensor_value_info(name, element_type(dtype), [BATCH, *shape])
-        )
+        self._outputs.append(_value_info(name, dtype, shape))
 
     def __call__(self, operator: str, *operands: Operand, **attributes: Any) -> Tensor:
         """Add a node, and return its first output. Arrays become constants."""

@@ -121,13 +121,8 @@ class SparkEstimator(
             word: values[name] for name, word in KEYWORDS.items() if values.get(name) is not None
         }
         with _run_directory(values.get("outputDir")) as directory:
-            result = train(
-                values.get("recipe"),
-                data=data,
-                output=directory,
-                progress=values["progress"],
-                **options,
-            )
+            recipe, progress = values.get("recipe"), values["progress"]
+            result = train(recipe, data=data, output=directory, progress=progress, **options)
             model = SparkModel(directory)
         model.result = result
         self._copyValues(model)

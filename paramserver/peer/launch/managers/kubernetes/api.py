@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -84,7 +83,7 @@ class Api:
         """
         group = "apis/batch/v1" if resource.startswith("jobs") else "api/v1"
         inside = f"/{group}/namespaces/{self.namespace}/{resource}"
-        with self._translate_errors():
+        try:
             reply = self._dynamic.request(
                 method,
                 resource if resource.startswith("/") else inside,
@@ -95,6 +94,22 @@ class Api:
                 _request_timeout=(REQUEST_TIMEOUT, REQUEST_TIMEOUT),
             )
             return bytes(reply.data).decode(errors="replace")
+        except kubernetes.client.ApiException as error:
+            if not error.status:  # TLS failed
+                raise self._unreachable(error.reason) from error
+            if error.status == 401:
+                raise NotReady(
+                    f"the Kubernetes API server at {self.url} rejected the credentials: log in "
+                    "again, so that `kubectl get pods` works"
+                ) from error
+            message = error.reason
+            with contextlib.suppress(ValueError, KeyError, TypeError):
+                message = json.loads(error.body)["message"]
+            kind = UserError if error.status in (400, 422) else NotReady
+            raise kind(f"Kubernetes refused a request: {_one_line(message)}") from error
+        except (urllib3.exceptions.HTTPError, OSError) as error:
+            cause = error.__cause__ or error
+            raise self._unreachable(getattr(cause, "strerror", None) or cause) from error
 
     def allows(self, verb: str, resource: str) -> bool:
         """Return True if this user may apply ``verb`` to a resource such as ``pods/log``."""
@@ -113,27 +128,6 @@ class Api:
     def close(self) -> None:
         """Close the connections."""
         self._client.close()
-
-    @contextlib.contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except kubernetes.client.ApiException as error:
-            if not error.status:  # TLS failed
-                raise self._unreachable(error.reason) from error
-            if error.status == 401:
-                raise NotReady(
-                    f"the Kubernetes API server at {self.url} rejected the credentials: log in "
-                    "again, so that `kubectl get pods` works"
-                ) from error
-            message = error.reason
-            with contextlib.suppress(ValueError, KeyError, TypeError):
-                message = json.loads(error.body)["message"]
-            kind = UserError if error.status in (400, 422) else NotReady
-            raise kind(f"Kubernetes refused a request: {_one_line(message)}") from error
-        except (urllib3.exceptions.HTTPError, OSError) as error:
-            cause = error.__cause__ or error
-            raise self._unreachable(getattr(cause, "strerror", None) or cause) from error
 
     def _unreachable(self, reason: object) -> NotReady:
         return NotReady(

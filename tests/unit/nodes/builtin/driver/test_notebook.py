@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from nodes.builtin.driver.notebook import echo_for_notebooks, result_as_html
+from nodes.builtin.driver.notebook import reporting, result_as_html
 from paramserver.base.wording import echo
 from paramserver.training.result import Result
 
@@ -28,9 +28,9 @@ def test_html_shows_metrics_and_curves_and_escapes_text() -> None:
 def test_notebook_output_goes_to_stdout(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with echo_for_notebooks():
+    with reporting(progress=True):
         echo("in a terminal")
     monkeypatch.setitem(sys.modules, "ipykernel", sys)
-    with echo_for_notebooks():
+    with reporting(progress=True):
         echo("in a notebook")
     assert capsys.readouterr() == ("in a notebook\n", "in a terminal\n")

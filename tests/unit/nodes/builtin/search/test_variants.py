@@ -17,7 +17,6 @@ from nodes.builtin.search.attempt import place
 from nodes.builtin.search.variants import (
     TrialRecipes,
     check_keys,
-    document_of,
     resumed_recipe,
     with_validation,
 )
@@ -97,7 +96,7 @@ def test_other_features_are_compared_only_on_the_same_rows(tmp_path: Path) -> No
 
 
 def test_a_resumed_search_may_change_its_peers_but_not_its_model() -> None:
-    stored = document_of(iris("launch.on=slurm", "cluster.peers=3"))
+    stored = iris("launch.on=slurm", "cluster.peers=3").dump_explicit()
     recipe = resumed_recipe(stored, (), {"cluster.workers": 2})
     assert (recipe.launch.on, recipe.cluster.worker_count) == ("local", 2)
     with pytest.raises(UserError, match="train.epochs: cannot change"):
