@@ -128,7 +128,7 @@ def test_run_fails_when_no_worker_is_left(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("code", "output", "kind", "text"),
     [
-        (2, "starting\nnode: bad option\nbye\n", UserError, "bad option"),
+        (2, "starting\nparamserver: bad option\nbye\n", UserError, "bad option"),
         (1, "python: No module named nodes\n", NotReady, "paramserver is not installed there"),
         (1, "Traceback:\n  …\nMemoryError: 3 GB\n\n", Exception, "MemoryError: 3 GB"),
     ],
