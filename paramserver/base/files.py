@@ -23,7 +23,7 @@ _SPECIAL_FILES = {
 
 
 def content_hash(content: bytes | bytearray | memoryview) -> str:
-    """Return the name of immutable content: its BLAKE3 hash, as from ``b3sum``."""
+    """Return the BLAKE3 hash of ``content`` in hexadecimal, as ``b3sum`` prints it."""
     return blake3(content).hexdigest()
 
 

@@ -60,7 +60,7 @@ def _sanitize_host(host: str) -> str:
 
 
 class ChainOwner(NamedTuple):
-    """What a replication chain holds: slices of the named table, or the named run's scheduler."""
+    """The table or run that a chain belongs to. A run's chain replicates the run's scheduler."""
 
     kind: Literal["table", "run"]
     name: str

@@ -22,7 +22,10 @@ def describe_failure(text: str) -> str:
 
 @contextlib.contextmanager
 def spark_errors(what: str, kind: type[ParamserverError] = NotReady) -> Iterator[None]:
-    """Raise ``kind``, with a line that starts with ``what``, for any error of Spark."""
+    """Turn any Spark error within this context into a one-line error of type ``kind``.
+
+    The message starts with ``what``.
+    """
     from py4j.protocol import Py4JError
     from pyspark.errors import PySparkException
 

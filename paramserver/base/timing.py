@@ -3,16 +3,23 @@
 Two configuration keys, both in seconds, determine most of them. D, `cluster.timeout`, is how long a
 request may go without progress, and bounds the time until a dead worker's work is reassigned. T,
 `cluster.session_timeout`, is how long the coordinator keeps the session of an unresponsive peer. T
-is a fraction of D, so a dead peer leaves the cluster map before requests to it time out.
+never exceeds D and is at most 0.4 D by default, so a dead peer leaves the cluster map before requests
+to it time out.
 
-- A worker sends a heartbeat every D/8 and is evicted after 0.8 D without one. The scheduler checks
-  every D/40, so the work is reassigned within D.
-- A long poll (for work, a newer version or a newer map) is held for D/4, then the requester is told
-  to retry. So the requester gets a reply well before D.
-- A renewal keeps a session valid for less than T, and the session is renewed at least twice in that
-time.
-- A connection is closed if a reply is due and nothing was received for D/2. That leaves time to
-  retry the request, or the heartbeat, on a new connection.
+The rule behind the fractions is that every failure must be detected and repaired before anyone who
+waits for the result gives up. At the same time, a healthy peer must show a sign of life well before it
+would be suspected. The examples use the defaults, D = 10 s and T = 4 s.
+
+- A worker sends a heartbeat every D/8 (1.25 s) and is evicted after 0.8 D (8 s) without one, so
+  five heartbeats in a row may be lost. The scheduler checks every D/40 (0.25 s). A worker that
+  freezes at time 0 is therefore evicted by 8.25 s, which is within D.
+- A long poll for work, a newer version or a newer map is held for D/4 (2.5 s), and then the
+  requester is told to retry. If it were held for D, an idle server would look like a dead one.
+- A connection is closed if a reply is due and nothing was received for D/2 (5 s). That is longer
+  than a long poll, and it leaves time to retry the request or the heartbeat on a new connection.
+- A peer trusts its session for 2T/3 (2.7 s) after it sent a request that renewed it, and it renews
+  the session every T/3 (1.3 s). So a leader that is cut off at time 0 stops acting by 2.7 s, well
+  before its session expires and another peer is elected. With ZooKeeper, these are T/2 and T/6.
 
 Limits that only one module needs are defined in that module.
 """
@@ -30,7 +37,7 @@ HEARTBEAT_TIMEOUT_FRACTION = 0.8
 LIVENESS_CHECKS_PER_TIMEOUT = 40
 """Number of checks for missed heartbeats per `cluster.timeout`."""
 MAX_MISSED_CHECKS = 2
-"""Liveness check intervals without a check after which the scheduler considers itself paused."""
+"""The scheduler assumes that it was paused if this many check intervals pass without a check."""
 LONG_POLL_FRACTION = 0.25
 """Fraction of `cluster.timeout` that a server holds a long poll before replying "retry"."""
 EVICTION_TIMEOUT_FRACTION = 0.5
@@ -43,7 +50,9 @@ at least `cluster.timeout`.
 # BSP reports
 
 MIN_REPORT_INTERVAL, MAX_REPORTS_PER_SECOND = 0.2, 250
-"""Seconds between a BSP worker's reports, and the rate from all workers that lengthens them."""
+"""The shortest time in seconds between two reports of a BSP worker, and the most reports per second
+that all workers together may send. With many workers, the second limit lengthens the interval.
+"""
 
 
 def report_interval(workers: int) -> float:
@@ -62,7 +71,9 @@ MIN_TRANSFER_RATE = 10_000
 """Bytes per second below which a transfer counts as stalled, so that a trickle times out."""
 
 MAX_FAILED_TRANSFERS = 3
-"""Attempts that may fail midway before the progress of further retries stops extending timeouts."""
+"""After this many transfers have failed midway, the progress of further retries no longer extends a
+request's timeout.
+"""
 
 # Disconnected workers
 
@@ -105,8 +116,9 @@ REJOIN_GRACE = 3.0
 # Failure detection
 
 SUSPECT_AFTER_REFUSED, SUSPECT_LEADER_AFTER_REFUSED = 0.5, 0.1
-"""Seconds of refused connections after which a peer is suspected dead. Shorter for the leader:
-the cluster map is not repaired without one, and a live leader just stands for election again.
+"""Seconds of refused connections after which a member, or the leader, is suspected dead. The leader's
+time is shorter because no chain is repaired without a leader, and because a leader that was wrongly
+suspected simply joins the election again.
 """
 PROBE_INTERVAL, MAX_MISSED_PROBES = 0.5, 4
 """Seconds between the leader's probes of a member, which is also the reply timeout; and the
@@ -119,22 +131,24 @@ REFUSED_BACKOFF_FRACTION = 0.25
 REREGISTER_TIMEOUT = 0.25
 """Seconds within which a peer that was removed by mistake registers again."""
 PROBE_TIMEOUT = 2.0
-"""Timeout in seconds of quick checks: whether a run has ended, or a peer accepts a joining one."""
+"""Timeout in seconds of quick requests, such as asking a scheduler whether its run has ended."""
 
 # Health
 
 PROBLEM_GRACE = 3.0
-"""Seconds that a problem must last to be reported, so that a routine failover reports none."""
+"""Seconds that a problem must last before it is reported. A routine failover is shorter."""
 FORGET_FAILED_DIAL_AFTER = 2.5
-"""Seconds without another attempt after which a failure to connect no longer counts. Longer than
-any retry delay, and shorter than `PROBLEM_GRACE`.
+"""A failure to connect is forgotten after this many seconds without another attempt. The time is longer
+than any retry delay, and shorter than `PROBLEM_GRACE`.
 """
 SLOW_LINK_GRACE = 10.0
-"""Seconds for which a link must hold a run back before that is reported."""
+"""Seconds for which a slow link must delay a run before the link is reported as a problem."""
 ROW_REPORT_INTERVAL = 5.0
 """Seconds between the leader's writes of row counts to the coordinator, which every peer reads."""
 NEW_LEADER_HEALTH_DELAY = 8.0
-"""Seconds that a new leader needs to rediscover a problem, and so keeps its predecessor's."""
+"""Seconds for which a new leader keeps its predecessor's health report, because it needs that long to
+discover the same problems.
+"""
 DIAL_BACK_TIMEOUT = 3.0
 """Seconds for each connection that ``paramserver doctor --join`` tests."""
 
@@ -150,7 +164,9 @@ POLL_INTERVAL = 1.0
 STORE_POLL_INTERVAL = 5.0
 """Seconds after which a view of the coordination store is reread even if no watch fired."""
 STORE_POLL_PEERS = 64
-"""Peers above which lists of all peers are reread less often, so that the store's load is linear."""
+"""In a cluster with more peers than this, each peer rereads the lists of peers less often, so that the
+load on the store grows only linearly.
+"""
 MAP_REPLY_TIMEOUT = 1.0
 """Seconds that the reply to a long poll for the cluster map may take beyond the poll's duration."""
 HEDGE_DELAY = 0.25

@@ -52,7 +52,10 @@ def escape_controls(text: str) -> str:
 
 
 def describe_shortfall(counts: Mapping[str, tuple[int, int]]) -> str | None:
-    """Return a text such as "2 workers, has 1" from (required, present) by noun; None if none lacks."""
+    """Return a text such as "2 workers, has 1" for each count that is too low, or None if none is.
+
+    ``counts`` maps a noun, such as "worker", to the required number and the present number.
+    """
     missing = [
         f"{pluralize(required, noun)}, has {present}"
         for noun, (required, present) in counts.items()
@@ -144,7 +147,10 @@ def _setting(variable: ContextVar[Any], value: T) -> Iterator[T]:
 
 
 def replace_in_echo(old: str, new: str) -> AbstractContextManager[object]:
-    """Replace a string in `echo` output within this context, such as a copy's path by its origin."""
+    """Replace ``old`` with ``new`` in all `echo` output within this context.
+
+    For example, messages can show a run's URL instead of the path of its local copy.
+    """
     return _setting(_replacements, (*_replacements.get(), (old, new)))
 
 
@@ -164,5 +170,9 @@ def suppress_echo(quiet: bool = True) -> AbstractContextManager[object]:
 
 
 def mute_notes(muted: bool = True) -> AbstractContextManager[object]:
-    """Discard `echo` output, but unlike `suppress_echo` let progress through, which unmutes itself."""
+    """Discard `echo` output within this context, if ``muted`` is True.
+
+    Unlike with `suppress_echo`, code inside the context can undo this with ``mute_notes(False)``.
+    Progress output does so.
+    """
     return _setting(_muted, muted)

@@ -149,7 +149,11 @@ class Replica(Generic[C]):
         self._set_position(position)
 
     def _set_position(self, position: Position) -> None:
-        """Reset the send state. A successor that is a chain member has all committed changes."""
+        """Adopt a position, and reset what this replica knows about its successor.
+
+        A successor that is a member of the chain has all committed changes, so it needs only the
+        uncommitted ones. A joining successor needs a snapshot, and so does a backup during a handoff.
+        """
         self.position = position
         self._in_flight = None
         self._needs_acks = position.successor is not None and not position.successor_joining
@@ -241,7 +245,7 @@ class Replica(Generic[C]):
 
     @property
     def backlog(self) -> int:
-        """The number of changes that the successor may lack, and that no snapshot will cover."""
+        """The number of changes that are kept for the successor because it may still lack them."""
         return len(self._log)
 
     @property
@@ -293,7 +297,7 @@ class Replica(Generic[C]):
 
     @property
     def needs_snapshot(self) -> bool:
-        """True if a joining successor needs its first snapshot, for which commits do not wait."""
+        """True if a joining successor has no snapshot yet. Commits do not wait for such a successor."""
         return self._match_index is None and not self._needs_acks
 
     @property

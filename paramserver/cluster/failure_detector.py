@@ -124,7 +124,10 @@ class FailureDetector:
 
     @property
     def unresponsive(self) -> frozenset[PeerId]:
-        """The peers that fail probes, even if they are a majority, or whose address leads elsewhere."""
+        """The peers that miss probes, or at whose address another process answers.
+
+        Unlike `silent`, this set is not emptied when a majority misses probes.
+        """
         strangers = {p for p, reply in self.replies.items() if (reply.name, reply.incarnation) != p}
         return frozenset(self._peers_that_missed(MAX_MISSED_PROBES) | strangers)
 
@@ -138,11 +141,13 @@ class FailureDetector:
         return {peer for peer, count in self._missed.items() if count >= missed}
 
     def _majority_missed(self, missed: int) -> bool:
-        """Return True if most failure domains, counting this peer's, missed ``missed`` probes.
+        """Return True if most failure domains have missed at least ``missed`` probes in a row.
 
-        Each remote host is one domain, because its peers fail together if it loses power. A peer
-        that was never reached and holds no slices may be reachable only from its own host. Such
-        peers count only if all peers are like that and one of them could take over as leader.
+        Each remote host is one domain, because its peers fail together if it loses power. This peer's
+        own domain counts as responsive. A peer that was never reached and is not in the map is ignored,
+        because it may be reachable only from its own host. The exception is when all monitored peers
+        are like that and this peer does not host the coordinator: then this peer is probably the
+        isolated one.
         """
         silent, watched = self._peers_that_missed(missed), self._watched.keys()
         known = watched & (self._seen_alive | {member.id for member in self.view.map.members})

@@ -41,9 +41,9 @@ REQUIRED_KEYS = ("revision", "members", "tables", "runs")
 """The keys that every release writes into a map. Keys added by later releases have defaults."""
 
 STARVED = "a worker: all are busy with other runs"
-"""What a run waits for while other runs have all the workers."""
+"""The text that completes "waiting for" in the status of a run that is left without workers."""
 PAUSED = "a driver: its own is gone"
-"""What a run waits for while `RunEntry.paused` is set."""
+"""The text that completes "waiting for" in the status of a run whose driver is gone."""
 
 
 class Member(FrozenModel):
@@ -98,9 +98,10 @@ class Chain(NamedTuple):
         return self.joining is not None or self.handoff
 
     def toward_target(self) -> Chain:
-        """Return the next stage of the move, given that all members are up to date.
+        """Return the chain at the next stage of its move. All members must have caught up.
 
-        A member that is being replaced stays until the new primary has proved that it works.
+        If the move changes the primary, the replaced member stays in the chain until the handoff to the
+        new primary is complete.
         """
         if not self.target:
             return self
@@ -110,7 +111,7 @@ class Chain(NamedTuple):
         return self._replace(members=(*self.target, *replaced), handoff=True)
 
     def repaired(self, members: tuple[Member, ...], joining: Member | None) -> Chain:
-        """Return the chain with other replicas, which cancels its move."""
+        """Return the chain with the given members and joining replica, and with any move canceled."""
         handoff = self.handoff and len(members) > 1
         return self._replace(members=members, joining=joining, target=(), handoff=handoff)
 
@@ -183,12 +184,16 @@ class TableEntry(FrozenModel):
 
     @field_serializer("blocks")
     def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
-        """Omit the optional fields of settled blocks, to keep the map small."""
+        """Omit the fields for moves and joining replicas where unused, to keep the map small."""
         return [block[:3] if block == Block(*block[:3]) else block for block in blocks]
 
     @field_serializer("spec")
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
-        """Omit default values, which is safe because slices do not outlive this release's peers."""
+        """Omit default values, to keep the map small.
+
+        A later release may change a default. That is safe, because slices exist only in the memory of
+        running peers.
+        """
         return spec.model_dump(mode="json", exclude_defaults=True)
 
     @cached_property
@@ -244,7 +249,7 @@ class RunEntry(FrozenModel):
 
     @property
     def waits_for(self) -> str | None:
-        """Why the leader allots no worker to the run, if it does not."""
+        """The reason why the leader gives this run no worker, or None if it withholds none."""
         return PAUSED if self.paused else STARVED if self.starved else None
 
     def supersedes(self, spec: RunSpec) -> bool:
@@ -326,7 +331,7 @@ class ClusterMap(FrozenModel):
 
     @property
     def default_run(self) -> RunEntry | None:
-        """The run that a status page shows if its peer serves none: the first by name."""
+        """The first run by name, which a status page shows if its own peer schedules no run."""
         return self.runs[min(self.runs)] if self.runs else None
 
     def has_run(self, name: str, attempt: int) -> bool:
@@ -487,7 +492,10 @@ class ClusterMap(FrozenModel):
         return self._with_all_chains(after) if after != before else self
 
     def with_table_chains(self, table: str, chains: Sequence[Chain]) -> ClusterMap:
-        """Return the next map, with a table's chains replaced; changed ones must have its revision."""
+        """Return the next map, with the chains of one table replaced.
+
+        The caller must give each changed chain the next map's revision as its chain version.
+        """
         others = [chain for chain in self.chains if chain.owner != ("table", table)]
         return self._with_all_chains([*others, *chains])
 
@@ -525,7 +533,7 @@ class ClusterMap(FrozenModel):
         return self.revised(members=tuple(members), tables=tables, runs=runs)._validated()
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
-        """Sort shards by the elements that they hold, then by those that they are the primary of."""
+        """Sort shards by the number of elements in all their replicas, then in their primaries."""
         held, served = Counter[Member](), Counter[Member]()
         for name, entry in self.tables.items():
             for chain in self.chains_of(name):
@@ -568,7 +576,10 @@ def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
 
 
 def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
-    """Return the former replicas of surviving tables that are in no chain of ``after``."""
+    """Return the peers that held a replica in ``before`` and are in no chain of ``after``.
+
+    Replicas of tables that were dropped or recreated in between do not count.
+    """
     kept = [
         name
         for name, entry in before.tables.items()

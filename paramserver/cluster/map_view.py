@@ -88,9 +88,10 @@ class MapSource(Protocol):
 
 
 class MapPoller:
-    """Polls for a newer cluster map while some operation has taken `POLL_INTERVAL` seconds or more.
+    """Polls for a newer cluster map while any operation has run for `POLL_INTERVAL` or longer.
 
-    One timer serves all operations, because most finish long before.
+    Such an operation may be waiting for a peer that has been replaced. All operations share one timer,
+    because most of them finish long before it fires.
     """
 
     def __init__(self, source: MapSource) -> None:

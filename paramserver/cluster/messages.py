@@ -37,7 +37,7 @@ class OfferMapReply:
 
 @message(138)
 class OfferMap(RequestMessage[OfferMapReply]):
-    """Give a shard a serialized `ClusterMap` that the coordinator may no longer deliver."""
+    """Send a shard a serialized `ClusterMap` directly, in case the coordinator cannot deliver it."""
 
     document: dict[str, object]
 
@@ -83,11 +83,13 @@ ProblemKind = Literal[
 ]
 
 PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
-"""In the order in which problems are listed. The first three make the others less reliable."""
+"""The kinds in the order in which problems are listed. While a problem of one of the first three kinds
+lasts, the reports of other problems may be out of date.
+"""
 
 
 class Problem(TypedDict):
-    """Something that an operator should look at.
+    """A condition of the cluster that needs an operator's attention.
 
     Attributes:
         kind: The category, for alerts.
@@ -101,7 +103,7 @@ class Problem(TypedDict):
 
 
 class RunCheckpoint(TypedDict):
-    """What a run would fall back to if it lost all replicas.
+    """The age of the state to which a run would go back if it lost all replicas of a slice.
 
     Attributes:
         time: When its last checkpoint was written, or else when its attempt started, in Unix seconds
@@ -114,7 +116,7 @@ class RunCheckpoint(TypedDict):
 
 
 class PrimaryRows(TypedDict):
-    """The rows in those slices of a table of which one shard is the primary.
+    """The sizes of the sparse tables in the slices of one table that a shard is the primary of.
 
     Attributes:
         slices: The number of these slices.
@@ -128,7 +130,7 @@ class PrimaryRows(TypedDict):
 
 
 class ShardRows(TypedDict):
-    """What a shard with sparse tables holds.
+    """The memory use and the row counts of a shard that holds sparse tables.
 
     Attributes:
         used: The bytes of all its replicas, including dense ones.
@@ -142,7 +144,7 @@ class ShardRows(TypedDict):
 
 
 class PeerHealth(NamedTuple):
-    """What only one peer knows about the cluster's health; it tells the leader when it is probed.
+    """One peer's observations about the cluster's health, which it sends in reply to a probe.
 
     Attributes:
         unreachable: The addresses that it keeps failing to connect to.
@@ -218,7 +220,7 @@ class DropTable(RequestMessage[TablesChanged]):
 
 @message(137)
 class DrainStatus:
-    """Reply to `DrainPeer`: what the peer still has.
+    """Reply to `DrainPeer`: the slices and the work that the peer has not handed over yet.
 
     Attributes:
         slices: The number of slices of which it is a replica.
@@ -270,4 +272,7 @@ class StoredTable(NamedTuple):
 
 @message(236)
 class AwaitRestore(RequestMessage[TablesChanged]):
-    """Ask any peer for the revision of a map that lists all stored tables; `NotReady` until then."""
+    """Ask any peer for the revision of a map that has all tables from the cluster's storage.
+
+    The reply is `NotReady` until the leader has restored those tables.
+    """

@@ -13,7 +13,11 @@ from paramserver.config.fields import annotation_at, list_keys, literal_choices,
 
 
 def relevant_errors(error: ValidationError) -> list[ErrorDetails]:
-    """Return the errors, except "too short" for lists that only lost their invalid elements."""
+    """Return the validation errors that are worth showing to the user.
+
+    pydantic drops the invalid elements of a list, and may then also report that the list is too short.
+    That second error is left out.
+    """
     details = error.errors()
     above = {item["loc"][:length] for item in details for length in range(len(item["loc"]))}
     return [item for item in details if item["type"] != "too_short" or item["loc"] not in above]

@@ -89,7 +89,7 @@ def _accepts_only_text(annotation: object) -> bool:
 
 
 def _is_optional_choice(annotation: object) -> bool:
-    """Return True if a field accepts None or one of some names, of which none is "none"."""
+    """Return True if a field accepts None or a fixed set of names that does not include "none"."""
     return NoneType in get_args(annotation) and all(
         get_origin(kind) is Literal and "none" not in get_args(kind)
         for kind in _alternatives(annotation)

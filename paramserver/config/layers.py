@@ -112,10 +112,11 @@ class ConfigLayers:
         return None
 
     def locate(self, key: Key, name: str) -> str:
-        """Return the source and key that start an error message about ``key``.
+        """Return the start of an error message about ``key``, which names the value's source and key.
 
-        A section is attributed to the source of one of its values, or else to the file ``name``. If
-        validation wrapped a value in a list, the error names the original key.
+        An error about a whole section names the source of one of the section's values, or else the file
+        ``name``. If validation wrapped a single value in a list, the message names the key without the
+        index.
         """
         if key and isinstance(key[-1], int) and key[:-1] in self._sources:
             key = key[:-1]

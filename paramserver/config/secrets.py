@@ -17,7 +17,9 @@ from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
 
 MIN_SECRET_BYTES = 32
-"""128 bits in hexadecimal. Anyone who can connect can test guesses of the secret offline."""
+"""The shortest secret, which has 128 bits if it is hexadecimal. It must be this long because anyone who
+can connect to a peer can then test guesses offline.
+"""
 MAX_PRIVATE_FILE_BYTES = 64 << 10
 
 
@@ -67,7 +69,9 @@ def read_default_secret(cluster: str, addresses: Iterable[str]) -> bytes:
 
 
 def read_secret(config: PeerConfig, join: str | None) -> bytes:
-    """Return the secret from ``cluster.secret_file``, or else as `read_default_secret` does.
+    """Return the secret from ``cluster.secret_file``, or else from the cluster's default file.
+
+    The result is empty if there is no secret; see `read_default_secret`.
 
     Args:
         config: The configuration. With ``cluster.insecure`` or ``cluster.tls``, there is no default.

@@ -93,7 +93,8 @@ def reject_credentials(location: str) -> str:
     """Return a path or URL unchanged, unless it is a URL with a password or a signature.
 
     Raises:
-        ValueError: It is, and would be stored with every run. The message does not repeat it.
+        ValueError: The URL has credentials, which would be stored with every run. The message does
+            not quote the URL.
     """
     if _CREDENTIALS.match(location):
         raise ValueError(

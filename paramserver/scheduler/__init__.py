@@ -1,1 +1,18 @@
-"""The scheduler: assigns a training run's work to workers and tracks their results."""
+"""The scheduler: assigns a training run's work to workers and tracks their results.
+
+Each run has its own scheduler, which is a deterministic state machine that is replicated along a chain
+of peers. The scheduler never handles weights or gradients (see `paramserver.shard`). It does not decide
+which runs start or which workers a run gets (see `paramserver.cluster.leader`).
+
+    host            starts and stops this peer's scheduler replicas as the cluster map changes
+    serving/        turns requests into events, and carries out the resulting instructions
+    replicated/     sends the log of events to the backups
+    machine/        the state machine: a run's phases, and the handling of each event
+    work/           divides examples among workers in BSP, SSP and ASP, and for evaluation
+    state/          records of workers, statistics, validations and user-visible events
+    advice          the names by which error messages refer to a run's settings
+    messages        the requests and replies that workers, drivers and operators exchange with it
+    run_document    the format of a run's status
+
+Start reading at `paramserver.scheduler.machine.handlers.handle`.
+"""

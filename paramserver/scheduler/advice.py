@@ -1,4 +1,7 @@
-"""How messages refer to a run's settings, which are keys in a recipe and arguments in a script."""
+"""The names by which error messages refer to a run's settings.
+
+The same setting is a key in a recipe, but an argument or an option in a script.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ def learning_rate_setting(spec: RunSpec, *, pretraining: bool = False) -> str:
 
 
 def clipping_advice(spec: RunSpec) -> str:
-    """Return how to turn on gradient clipping, as an imperative."""
+    """Return the advice to turn on gradient clipping, such as "set train.clip_norm"."""
     return "clip the gradient's norm" if spec.runs_script else "set train.clip_norm"
 
 

@@ -38,7 +38,7 @@ ConfigReader = Callable[[str], Awaitable[dict[str, object] | None]]
 
 @dataclass(slots=True)
 class _HostedRun:
-    """This peer's part in the scheduler of one attempt of a run.
+    """The scheduler replica that this peer hosts for one attempt of a run.
 
     Attributes:
         attempt: The run's attempt.
@@ -286,7 +286,10 @@ class SchedulerHost:
             return None
 
     def document(self, name: str | None = None) -> Mapping[str, object] | None:
-        """Return a run's status if this peer serves it, else its name and its scheduler's.
+        """Return the status of a run.
+
+        If another peer is the run's scheduler, the status has only the names of the run and of that
+        peer.
 
         Args:
             name: The run; by default one that this peer serves, or else the map's default run.

@@ -23,7 +23,7 @@ Increment = Annotated[int, Field(ge=0, le=1 << 40)]
 Duration = Annotated[float, Field(ge=0, le=1 << 40)]
 """Seconds that a worker reports. The bounds also exclude NaN and infinity."""
 Weight = Annotated[float, Field(ge=0, le=MAX_WEIGHT)]
-"""What metrics are summed over, such as a number of tokens."""
+"""The amount that metrics are summed over and later divided by, such as a number of tokens."""
 
 
 @message(98)
@@ -45,7 +45,7 @@ class InitWeights:
 
 
 class AssignedWindow(NamedTuple):
-    """A window, and the ranges `[start, stop)` of microbatches to compute in each of its steps."""
+    """A worker's part of a window: the ranges `[start, stop)` of its microbatches in every step."""
 
     window: Window
     ranges: list[tuple[int, int]]
@@ -53,7 +53,7 @@ class AssignedWindow(NamedTuple):
 
 @message(100)
 class StepPlan:
-    """BSP task: a worker's part of all open steps. It replaces the worker's previous plan.
+    """BSP task: a worker's microbatches in all open steps. It replaces the previous plan.
 
     Attributes:
         revision: Increases whenever this worker's part changes.
@@ -155,9 +155,10 @@ Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
-    """Result of a BSP microbatch: metrics summed over its examples, or over `weight`.
+    """The result of a BSP microbatch.
 
-    If the worker sends parameter groups, `learning_rate` is that of the first group.
+    `sums` has the metrics, summed over the examples or, if it is given, over `weight`. If the worker
+    sends parameter groups, `learning_rate` is the rate of the first group.
     """
 
     step: int
@@ -217,9 +218,10 @@ class Speed(NamedTuple):
 
 
 class RangeDone(NamedTuple):
-    """Result of one SSP or ASP push, which advanced an assignment to `position`.
+    """The result of one SSP or ASP push, which advanced an assignment to `position`.
 
-    A script's local steps also report what `sums` are summed over, and their last learning rate.
+    A script that takes local steps also reports the `weight` that `sums` are summed over, and the
+    `learning_rate` of its last step.
     """
 
     assignment: int
@@ -248,7 +250,7 @@ class PushCounts(NamedTuple):
 
 
 class VersionStaleness(NamedTuple):
-    """Staleness in updates between pull and push, summed over `slices` slices."""
+    """The number of updates between a worker's pull and its push, summed over `slices` slices."""
 
     total: Increment = 0
     slices: Increment = 0
@@ -612,7 +614,10 @@ class BestModelSaved(RequestMessage[Ack]):
 
 @message(120)
 class EvalStatsChunk:
-    """Reply to `FetchEvalStats`: the next `chunk` of `size` bytes in total; size 0 if none."""
+    """Reply to `FetchEvalStats`: the next `chunk` of the statistics, and their total `size`.
+
+    The size is 0 if the scheduler has no statistics for the range.
+    """
 
     size: int
     chunk: bytes

@@ -102,7 +102,10 @@ class BatchSizeEvent(JournalEntry):
 
 
 class LearningRateEvent(JournalEntry):
-    """An operator set the learning rate, from BSP step `first_step`; None in SSP and ASP."""
+    """An operator set the learning rate.
+
+    In BSP, the rate applies from `first_step`. In SSP and ASP, `first_step` is None.
+    """
 
     kind: Literal["learning_rate"]
     message: str
@@ -111,7 +114,7 @@ class LearningRateEvent(JournalEntry):
 
 
 class MicrobatchesEvent(JournalEntry):
-    """A step now has `microbatches` microbatches, or more than that would be faster."""
+    """The number of microbatches per step has changed, or the scheduler advises raising it."""
 
     kind: Literal["microbatches"]
     message: str
@@ -184,7 +187,7 @@ class WorkerDocument(TypedDict):
 
 
 class TimeDocument(TypedDict):
-    """Training time by use; see `paramserver.scheduler.messages.TimeBreakdown`."""
+    """The seconds spent computing, on the network and waiting, as in `TimeBreakdown`."""
 
     compute: float
     network: float

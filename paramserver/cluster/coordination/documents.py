@@ -204,7 +204,10 @@ class Documents:
     async def _find_outcome(
         self, path: str, request: str, version: int, deadline: float, lost: OutcomeUnknown
     ) -> int | None:
-        """Resolve a write whose reply was lost: return its version, or None if not applied."""
+        """Find out whether a write whose reply was lost was applied.
+
+        The result is the document's new version, or None if the write was not applied.
+        """
         while True:
             if not await wait_to_retry(self._store.session, deadline):
                 raise lost

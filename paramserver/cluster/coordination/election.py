@@ -168,6 +168,16 @@ class Election:
     async def fenced(self, ops: Sequence[Op]) -> list[OpResult]:
         """Apply ``ops`` atomically, only if this peer is still the leader; return their results.
 
+        A deposed leader must not change anything, or two leaders could promote different replicas of
+        one slice. A peer cannot ensure that by checking locally that it leads, because it may be
+        deposed between the check and the write. So the store makes the check: the first operation of
+        the transaction requires that the leader's election znode still exists.
+
+        For example, peer A leads in term 1.70. Peer B wrongly suspects A, deletes A's election znode,
+        and leads in term 1.85. Before A learns of this, A sends a new cluster map. A's session is alive
+        and the map's version still matches, but the check of A's znode fails. The store therefore
+        applies none of the operations, and A gets `Fenced` and gives up its term.
+
         Raises:
             Fenced: This peer is not the leader; nothing was written.
             StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
@@ -315,7 +325,10 @@ class Election:
         return [f"{self._layout.election}/{name}" for name in queue], others
 
     async def _find_own_node(self) -> _Candidate | None:
-        """Find this candidate's znode by its GUID, and delete those from its expired sessions."""
+        """Return this candidate's znode, which is found by its GUID, or None.
+
+        Znodes that this candidate created in earlier sessions, or that it cannot read, are deleted.
+        """
         own: _Candidate | None = None
         for path in (await self._list_candidates())[0]:
             if not path.startswith(f"{self._layout.election}/{self._guid}-"):
@@ -356,13 +369,13 @@ class Election:
             self._set_term(None)
 
     def _end_term(self, node: _Candidate) -> None:
-        """End the term of ``node``, and prevent a refresh in progress from restoring it."""
+        """Give up the term of the znode ``node``, and keep a refresh in progress from restoring it."""
         self._ended_stat = node.stat
         self._set_term(None)
         self._watches.invalidate()
 
     def _set_term(self, node: _Candidate | None) -> None:
-        """Assume the term of ``node``, or give up leadership if ``node`` is None or outdated."""
+        """Take the term that belongs to ``node``, or stop leading if ``node`` is None or outdated."""
         session = self._store.session
         if node is not None and (
             session.state is not SessionState.CONNECTED

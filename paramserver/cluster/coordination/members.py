@@ -116,9 +116,10 @@ class MemberInfo:
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """A member znode as last read: owning session, parsed member, and error message if invalid.
+    """A member znode as it was last read: its session, its member, and an error if it is invalid.
 
-    If the data becomes unreadable, the last valid member is kept while the session is the same.
+    If the data becomes unreadable, ``info`` keeps the last valid member for as long as the same session
+    owns the znode.
     """
 
     owner: int

@@ -104,7 +104,9 @@ class Records:
         return await self.documents.put(path, outcome, commit=self.election.fenced)
 
     async def put_withdrawal(self, run: str, attempt: int, reason: str | None = None) -> None:
-        """Write the outcome of a withdrawn run; ``reason`` is for its driver, if that did not do it.
+        """Write the outcome of a run that was withdrawn.
+
+        If someone other than the run's driver withdrew it, ``reason`` tells the driver why.
 
         Raises:
             StoreError: See `Documents.put`.

@@ -1,4 +1,4 @@
-"""Eviction of suspected peers. A wrongly evicted peer re-registers immediately."""
+"""Removes the znodes of peers that seem dead. A peer that is alive registers again at once."""
 
 from __future__ import annotations
 

@@ -1,1 +1,18 @@
-"""The leader: the one peer that changes the cluster map. Start reading at `service`."""
+"""The leader: the one elected peer that changes the cluster map, and starts and ends runs.
+
+Only `service` does I/O. The other modules decide from a `LeaderView` what the next map should be. The
+election is in `paramserver.cluster.coordination`, and failure detection is in
+`paramserver.cluster.failure_detector`.
+
+    service           reads the cluster's state and writes the decisions; start reading here
+    view              the state on which the decisions are based
+    decisions         chooses the next change, ends runs, and adds and drops tables
+    failover          removes failed replicas from chains, and adds replacements
+    admission         decides which queued runs start, and which shards a table avoids
+    allocation        divides workers fairly among runs
+    placement         chooses the chains of a new table
+    balance           finds the next move that spreads a table more evenly
+    moves             decides when such a move starts
+    durable           creates and restores tables that have checkpoints in storage
+    recovery_timer    tracks how long a run has been waiting for a missing peer
+"""

@@ -1,8 +1,9 @@
-"""Decides which submitted runs start, why the others wait, and who works for which. No I/O.
+"""Decides which submitted runs start, why the others wait, and which workers each run gets. No I/O.
 
-Runs start in the order of their submission. A run may only overtake one that does not compete with
-it, or that could not start even if it had the cluster to itself, so none starves. Whether a
-table can stay within one placement group depends on memory too, and so is decided here.
+Runs start in the order of their submission. A run may overtake an earlier run only if the two do not
+compete, or if the earlier run could not start even with the cluster to itself. So no run waits forever
+behind later ones. This module also decides whether a table stays within one placement group, because
+that depends on the same estimates of memory.
 """
 
 from __future__ import annotations
@@ -26,15 +27,18 @@ MAX_QUEUED_RUNS = 100
 BSP_VERSIONS = 3
 """Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
 ROUND_COPIES = 2
-"""Copies of a slice for DiLoCo: the open round, and the one that is being applied."""
+"""The extra copies of a slice that DiLoCo needs: one for the open round, and one for the round that is
+being applied.
+"""
 MAX_IMBALANCE = 2
 """Slices that a shard may hold beyond its share of a balanced table."""
 
 
 def schedule_runs(view: LeaderView) -> ClusterMap:
-    """Return the map with the next run started, or else with its queue and workers brought up to date.
+    """Return the map with the next run started, or else with its queue and workers updated.
 
-    Returns ``view.map`` itself if nothing changes. Every active run must be submitted or lost.
+    The result is ``view.map`` itself if nothing changes. Every active run must be in ``view.runs`` or
+    in ``view.lost_runs``.
     """
     demands = {
         name: _demand(view, view.runs[name]) if name in view.runs else _current_demand(view, run)
@@ -111,11 +115,12 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
 
 
 def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
-    """Return the shards' hosts outside the placement group with the most hosts.
+    """Return the hosts of the shards that are outside the preferred placement group.
 
-    Hosts without a label are a group too. On a tie, the slices stay in the group that has most of
-    them. They also do while peers register again after an outage of the coordinator, because hosts
-    may then be missing only for a moment.
+    The preferred group is the one with the most hosts, where hosts without a label form a group too. On
+    a tie, the group that already holds the most slices is preferred. That group is also preferred while
+    peers register again after an outage of the coordinator, because a host may then be missing only for
+    a moment.
     """
     shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
     groups = {peer.member.host: "" for peer in shards}
@@ -136,7 +141,7 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
 
 
 def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int) -> float:
-    """Return a bound of the memory that a table takes on one shard, if it is spread over ``hosts``."""
+    """Return an upper bound on a table's memory on one shard, if it is spread over ``hosts`` hosts."""
     entry = cluster_map.tables[name]
     share = min(entry.replicas / hosts + MAX_IMBALANCE / entry.slices, 1)
     return share * (
@@ -160,7 +165,11 @@ def place_table(
     shards: Sequence[Member],
     place: Callable[[Sequence[Member]], ClusterMap],
 ) -> ClusterMap:
-    """Return the map that ``place`` returns for those ``shards`` that a new table does not avoid."""
+    """Place a new table on the ``shards`` that it need not avoid, and return the resulting map.
+
+    ``place`` returns the map with the table on the shards that it is given. It is first called with all
+    shards, because `avoided_shards` needs a map that contains the table.
+    """
     spread = place(shards)
     avoided = avoided_shards(view, spread).get(name, ())
     others = [shard for shard in shards if shard not in avoided]
@@ -168,7 +177,7 @@ def place_table(
 
 
 def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
-    """Return True if an active run must wait for a driver, which saves what it trains."""
+    """Return True if an active run is paused because its driver, which saves its results, is gone."""
     if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
         return False
     return not is_registered(view, spec.driver) and (view.quiesced or run.paused)
@@ -182,7 +191,10 @@ def _demand(view: LeaderView, spec: RunSpec) -> Demand:
 
 
 def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
-    """Return the demand of a lost run. Its limits are unknown, so it keeps what it has."""
+    """Return the demand of a run whose configuration the coordinator has lost.
+
+    The run's limits are unknown, so it asks for exactly the workers that it has.
+    """
     candidates, held = ((), ()) if run.paused else _candidates_and_held(view, run)
     return Demand(candidates, len(held), None if run.workers is None else len(held), held)
 
@@ -198,7 +210,7 @@ def _candidates_and_held(
 
 
 def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
-    """Return what a run would wait for even without any other run, or None."""
+    """Describe what a run would have to wait for even if no other run existed, or return None."""
     if spec.driver is not None and not is_registered(view, spec.driver):
         return f"its driver {spec.driver[0]:.128}"
     peers = {
@@ -221,7 +233,7 @@ def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterM
 
 
 def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
-    """Describe the first shard of a run that ``placed`` gives more than its memory, if any."""
+    """Describe the first shard that lacks memory for a run in the map ``placed``, or return None."""
     total, own = Counter[Member](), Counter[Member]()
     for name, entry in placed.tables.items():
         on_primaries = _primary_bytes(view, placed, name)
@@ -273,7 +285,7 @@ def _with_shares(
     demands: Mapping[str, Demand],
     shares: Mapping[str, tuple[str, ...]],
 ) -> ClusterMap:
-    """Return the map with each run's workers, at the same revision."""
+    """Return the map with each run's workers set from ``shares``. The revision does not change."""
     tasks = Counter(run.task for run in cluster_map.runs.values())
     runs = {}
     for name, run in cluster_map.runs.items():

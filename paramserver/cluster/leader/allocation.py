@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 FREE = ""
-"""Takes the place of a run's name for the workers that have no run."""
+"""The key that stands in for a run's name in the group of workers that belong to no run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What one run asks for.
+    """The number of workers that a run needs, and which workers it can use and already has.
 
     Attributes:
         candidates: The names of the workers that can compute for the run.
@@ -67,7 +67,11 @@ def _improving_path(
     candidates: Mapping[str, set[str]],
     groups: Mapping[str, Sequence[str]],
 ) -> list[str] | None:
-    """Return runs that should each take a worker from the next; None if the allocation is fair."""
+    """Return a list of runs in which each should take one worker from the next.
+
+    The first run gains a worker, and the last, which may be `FREE`, loses one. The result is None if no
+    such exchange makes the allocation fairer.
+    """
 
     def claim(run: str, change: int = 0) -> tuple[bool, bool, int]:
         return demands[run].rank(len(groups[run]) + change)

@@ -17,11 +17,16 @@ Replicas = tuple[int, ...]
 Layout = Sequence[tuple[int, Replicas]]
 """A table's (slice count, chain) pairs in slice order."""
 Options = Callable[[Replicas, int], Iterable[tuple[int, Replicas]]]
-"""Given a chain and a receiver, returns each shard that could give way, with the resulting chain."""
+"""A function that lists the ways in which a shard can receive a place in a chain. For each way, it
+yields the shard that gives up that place and the resulting chain.
+"""
 
 
 class Move(NamedTuple):
-    """Gives the slices ``[start, stop)``, which share a chain, the chain ``target``."""
+    """A change that assigns the chain ``target`` to the slices ``[start, stop)``.
+
+    These slices all have the same chain before the move.
+    """
 
     start: int
     stop: int
@@ -103,7 +108,11 @@ def _best_move(layout: Layout, counts: Sequence[int], options: Options, limit: i
 
 
 def _boundaries(left: Replicas, old: Replicas, new: Replicas, right: Replicas) -> int:
-    """Return how many more boundaries there are once ``new`` replaces ``old`` between two ranges."""
+    """Return the change in the number of blocks if a range's chain goes from ``old`` to ``new``.
+
+    ``left`` and ``right`` are the chains of the neighboring ranges. Neighbors with the same chain share
+    a block in the cluster map.
+    """
     return (left != new) + (right != new) - (left != old) - (right != old)
 
 
@@ -123,7 +132,7 @@ def after_move(layout: Layout, move: Move) -> Layout:
 
 
 def balanced(layout: Layout, hosts: Sequence[str]) -> Layout:
-    """Return the layout in which `next_move` ends."""
+    """Apply `next_move` repeatedly until the table is balanced, and return the final layout."""
     slices = sum(slices for slices, _ in layout)
     while (move := next_move(layout, hosts, slices)) is not None:
         layout = after_move(layout, move)

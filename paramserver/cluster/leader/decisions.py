@@ -58,10 +58,12 @@ def decide(view: LeaderView) -> Decision:
 
 
 def _restore_map(view: LeaderView) -> Decision:
-    """Rewrite the last known map after the coordinator lost it.
+    """Decide to store the last known map again, after the coordinator has lost it.
 
-    An active run without a configuration would then look withdrawn, so it is flagged. That takes a
-    new revision, and so waits for the members that may know a newer map to register again.
+    An active run whose configuration was lost too would then look as if its driver had withdrawn it, so
+    the run is marked with ``config_lost``. The mark needs a new revision. The leader therefore first
+    waits until all members have registered again, because one of them may already follow a map with
+    that revision.
     """
     if view.lost_runs and not view.quiesced:
         return Decision()
@@ -69,7 +71,10 @@ def _restore_map(view: LeaderView) -> Decision:
 
 
 def _flag_lost_runs(view: LeaderView) -> ClusterMap:
-    """Return the map with ``config_lost`` set for exactly the lost runs; ``view.map`` if it is."""
+    """Return a map in which exactly the runs in ``view.lost_runs`` have ``config_lost`` set.
+
+    The result is ``view.map`` itself if that is already the case.
+    """
     lost = view.lost_runs
     changed = {
         name: run.model_copy(update={"config_lost": name in lost})
@@ -182,9 +187,9 @@ def _end_run(view: LeaderView) -> Decision:
 def _check_run(view: LeaderView, run: RunEntry) -> Decision:
     """End an active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
 
-    A finished run keeps its weights until its driver fetches them and withdraws the run or, if the
-    driver is gone, until another run waits for it. A lost run continues while its driver may still
-    resubmit it.
+    A finished run keeps its weights until its driver has fetched them and withdraws the run. If the
+    driver is gone, the finished run ends as soon as another run waits for its resources. A run whose
+    configuration the coordinator has lost continues for as long as its driver may still resubmit it.
     """
     if run.name in view.lost_runs and run.name not in view.abandoned:
         return Decision()

@@ -26,7 +26,7 @@ def storage_shards(view: LeaderView) -> list[Member]:
 
 
 def with_durable_table(view: LeaderView, created: ClusterMap, name: str, now: float) -> ClusterMap:
-    """Return ``created``, in which a new table ``name`` is durable if the shards have a storage.
+    """Make the new table ``name`` in the map ``created`` durable, if the shards have storage.
 
     Raises:
         NotReady: The storage may hold a table of that name.
@@ -43,7 +43,10 @@ def with_durable_table(view: LeaderView, created: ClusterMap, name: str, now: fl
 def with_checkpoints(
     cluster_map: ClusterMap, times: Iterable[tuple[str, int, float]]
 ) -> ClusterMap:
-    """Return the next map, with the (name, attempt, Unix time) of tables' newest checkpoints."""
+    """Return a map that records new checkpoints, or ``cluster_map`` if none of them applies.
+
+    Each item of ``times`` has a table's name, its attempt, and the Unix time of its newest checkpoint.
+    """
     changed = {
         name: entry.storage.model_copy(update={"checkpointed": time, "restoring": None})
         for name, attempt, time in times
@@ -68,7 +71,10 @@ def absent_chains(
 def tables_to_restore(
     cluster_map: ClusterMap, stored: Iterable[StoredTable], lost: Collection[str]
 ) -> dict[str, StoredTable]:
-    """Return the stored tables that are ``lost`` or not in the map; of one name, the newest."""
+    """Return the stored tables that are ``lost`` or missing from the map, by name.
+
+    If several stored tables have the same name, the one with the newest checkpoint is chosen.
+    """
 
     def is_needed(table: StoredTable) -> bool:
         entry = cluster_map.tables.get(table.name)

@@ -131,6 +131,19 @@ def finish_catch_up(
     A joining replica becomes the tail of its chains, and the successor of a new primary ends the
     handoff. Either way, a move advances to its next stage.
 
+    Only a replica that has every committed change may become a primary; otherwise a failover would lose
+    acknowledged updates. `repair_chains` promotes only members of a chain, and this function is the
+    only place where a joining replica becomes a member. The predecessor reports the catch-up only after
+    its commits have begun to wait for the joining replica, so that replica cannot fall behind again. A
+    report for an older chain version is ignored, because a joining replica starts over whenever its
+    chain changes.
+
+    For example, a slice has the chain [A, B] at version 12, and C is joining. B dies after it has
+    reported that C is caught up, but before the leader handles the report. The leader first writes
+    version 13 with the chain [A], in which C is still joining and needs a new snapshot from A. B's
+    report names version 12 and changes nothing. If A dies too before C has caught up again, the slice
+    is reported as lost, and C is not promoted.
+
     Args:
         cluster_map: The current map.
         sender: The replica that reported the catch-up.
@@ -153,7 +166,7 @@ def finish_catch_up(
 
 
 def lost_chains(view: LeaderView, run: str) -> dict[tuple[Member, ...], int]:
-    """Return a run's chains that lost every replica, mapped to their slice counts."""
+    """Return the members of each chain of a run that has lost all replicas, with its slice count."""
     lost = Counter[tuple[Member, ...]]()
     for chain in view.map.chains_of_run(run):
         if all(_is_permanently_lost(view, peer) for peer in chain.members):
@@ -162,7 +175,7 @@ def lost_chains(view: LeaderView, run: str) -> dict[tuple[Member, ...], int]:
 
 
 def missing_replicas(view: LeaderView, run: str) -> set[PeerId]:
-    """Return the members of a run's chains that have no available replica."""
+    """Return the members of those chains of a run in which no replica is registered and reachable."""
     return {
         m.id
         for c in view.map.chains_of_run(run)
@@ -172,7 +185,7 @@ def missing_replicas(view: LeaderView, run: str) -> set[PeerId]:
 
 
 def unreachable_replicas(view: LeaderView) -> set[PeerId]:
-    """Return all runs' `missing_replicas` that are registered but that the leader cannot reach."""
+    """Return the peers in any run's `missing_replicas` that are registered but unreachable."""
     missing = {peer for run in view.map.runs for peer in missing_replicas(view, run)}
     return {p for p in missing if p in view.unreachable and is_registered(view, p)}
 
@@ -186,7 +199,10 @@ def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:
 
 
 def _avoided_by_owner(view: LeaderView) -> dict[ChainOwner, frozenset[Member]]:
-    """Return the `avoided_shards` of each table; a run's scheduler follows its first table."""
+    """Return the `avoided_shards` of each table and each run's scheduler.
+
+    A scheduler avoids the same shards as the first table of its run.
+    """
     tables = avoided_shards(view, view.map)
     return {ChainOwner("table", name): shards for name, shards in tables.items()} | {
         ChainOwner("run", name): tables.get(run.tables[0], frozenset())
@@ -197,9 +213,11 @@ def _avoided_by_owner(view: LeaderView) -> dict[ChainOwner, frozenset[Member]]:
 def _last_resorts(
     view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
 ) -> set[Member]:
-    """Return ``avoided`` and, if there are any, the shards with a broken link to one of ``members``.
+    """Return the shards that should join a chain only if no other shard can.
 
-    Otherwise a chain would try its unreachable neighbors forever, while a distant shard works.
+    These are the ``avoided`` shards, and the shards that have a broken link to one of ``members``. If
+    the latter kept their priority, the chain would retry them forever although an avoided shard is
+    reachable. The result is empty if no shard is avoided.
     """
     if not avoided:
         return set()
@@ -211,7 +229,7 @@ def _last_resorts(
 def _replacements(
     view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
 ) -> list[Member]:
-    """Return the shards that can take an avoided member's place without the loss of a host."""
+    """Return the shards that can replace an avoided member: usable ones on hosts new to the chain."""
     used_hosts, unfit = {peer.host for peer in members}, _last_resorts(view, members, avoided)
     return [s for s in available_shards(view) if s not in unfit and s.host not in used_hosts]
 
@@ -222,7 +240,11 @@ def _pick_joining(
     load: Counter[Member],
     avoided: Collection[Member] = (),
 ) -> Member | None:
-    """Return the least loaded shard outside the chain, if any, preferring unused hosts above all."""
+    """Return the best shard to add to a chain, or None if all ``shards`` are members already.
+
+    A shard on a host that the chain does not use comes first, then a shard that is not avoided, and
+    then the shard with the fewest slices.
+    """
     used_hosts = {peer.host for peer in members}
     free = [peer for peer in shards if peer not in members]
     return min(
@@ -233,7 +255,11 @@ def _pick_joining(
 def _trim_members(
     members: Sequence[Member], limit: int, avoided: Collection[Member]
 ) -> tuple[Member, ...]:
-    """Trim a chain to ``limit`` members: colocated ones go first, then avoided ones, then the tail."""
+    """Shorten a chain to ``limit`` members.
+
+    Members that share a host with an earlier member are removed first, then avoided members, and then
+    members from the tail.
+    """
     kept = list(members)
     while len(kept) > limit:
         colocated = [peer for i, peer in enumerate(kept) if peer.host in {o.host for o in kept[:i]}]

@@ -21,11 +21,13 @@ from paramserver.config.spec.table import TableSpec
 from paramserver_kernels.optimizer import state_count
 
 MAX_MOVE_BYTES = 24 * 1024 * 1024
-"""Size of one move's snapshot: updates wait while a new primary sends it."""
+"""The largest snapshot that one move may need. Updates wait while a new primary sends it."""
 MAX_MOVES = 2
 """Maximum number of moves in flight, each in another table."""
 MAX_SPLITS = 16
-"""Number of redundant blocks at which a table's blocks are merged although more moves follow."""
+"""Moves leave adjacent blocks that have the same members. These are merged when the table is balanced,
+or earlier if there are this many of them.
+"""
 MIN_LINK_BACKOFF = 15.0
 """Seconds for which moves avoid a link after its first failure."""
 
@@ -56,11 +58,12 @@ class BrokenLinks:
 
 
 def rebalance(view: LeaderView) -> ClusterMap:
-    """Return the cluster map with one more move started; ``view.map`` itself if none is due.
+    """Return the cluster map with one more move started, or ``view.map`` itself if none is due.
 
-    Nothing starts while a shard's health is in doubt or a chain is being repaired, and a
-    table waits if its next move would need a broken link. No move involves a table's
-    `avoided_shards`, which `paramserver.cluster.leader.failover.repair_chains` takes it off first.
+    No move starts while a shard's health is in doubt or a chain is being repaired. A table also waits
+    if its next move would need a broken link. No move involves a table's `avoided_shards`:
+    `paramserver.cluster.leader.failover.repair_chains` first takes the table's replicas off those
+    shards.
     """
     shards = available_shards(view)
     in_doubt = not view.quiesced or view.suspects
@@ -95,7 +98,10 @@ def _needs_broken_link(view: LeaderView, chain: Chain) -> bool:
 def _advance(
     chains: Sequence[Chain], spec: TableSpec, shards: Sequence[Member], revision: int
 ) -> list[Chain] | None:
-    """Return a table's chains with the next move started or equal neighbors merged, if any is due."""
+    """Return a table's chains after the next step of rebalancing, or None if nothing is due.
+
+    The step either starts a move, or merges adjacent chains that have the same members.
+    """
     if chains[0].slices == 1 == len(chains):
         return None
     index = {shard: i for i, shard in enumerate(shards)}

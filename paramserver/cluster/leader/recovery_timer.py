@@ -19,8 +19,9 @@ def _patience(spec: RunSpec, peer: tuple[str, int]) -> float:
 class RecoveryTimer:
     """Records since when each peer that a submitted run depends on has been missing.
 
-    Such a peer is the driver or holds the last replica of a chain. The run can resume when the peer
-    returns, so it waits for its ``recovery_timeout``, or for a driver its ``pause_timeout``.
+    A run depends on its driver, and on the last replicas of its chains. The run can continue if such a
+    peer returns, so it waits for ``recovery_timeout`` seconds. If the run has a ``pause_timeout``, it
+    waits that long for its driver instead.
 
     Args:
         now: The current time in monotonic seconds.

@@ -170,9 +170,11 @@ class Leader:
                 await self.coordinator.records.delete_outcome(run, as_leader=True)
 
     async def _step_down_if_partitioned(self, view: LeaderView) -> bool:
-        """Step down, once per peer, if this leader cannot reach the last replica of a chain.
+        """Step down if this leader cannot reach the last replica of a chain; return whether it did.
 
-        The workers and the next leader may be able to reach it, in which case the run is healthy.
+        The workers and the next leader may be able to reach that replica, in which case the run is
+        healthy. This leader steps down only once for each such peer, so that leadership does not rotate
+        forever.
         """
         lost = (unreachable_replicas(view) & self.detector.silent) - self._stepped_down_for
         if not lost or not await self.coordinator.election.step_down():
@@ -183,7 +185,11 @@ class Leader:
         return True
 
     async def _yield_to_shards(self, view: LeaderView) -> bool:
-        """Step down if this peer has no shard role and a shard cannot connect to it, as behind NAT."""
+        """Step down if this peer is not a shard and a shard cannot connect to it.
+
+        This happens when the peer is behind NAT. Shards must be able to report to the leader. The
+        result is True if this peer stepped down.
+        """
         own = self.coordinator.members.own_info
         if own is None or "shard" in own.roles:
             return False
@@ -200,7 +206,10 @@ class Leader:
     async def _write_decision(
         self, view: LeaderView, cluster_map: ClusterMap, version: int
     ) -> None:
-        """Write a map. If it is too large, fail the runs that made it grow, so that none hangs."""
+        """Write a new map. If the map is too large, fail the runs that made it grow.
+
+        Those runs would otherwise wait forever for a map that cannot be stored.
+        """
         try:
             await self._write(cluster_map, version)
         except ValueTooLarge as error:
@@ -335,6 +344,17 @@ class Leader:
     async def _read_view(self) -> tuple[LeaderView, int]:
         """Read the leader's view of the cluster, and the store version of the map node.
 
+        The map's revision must never go back, even if the coordinator does, as when ZooKeeper is
+        restored from a backup. Peers ignore a map that is older than the one they follow, and an old
+        map may name replicas that have since missed committed updates. So if the stored map is older
+        than the newest one that this peer or a probed member knows, the view holds that newer map and
+        has ``map_lost`` set. The leader then writes the newer map back before it decides anything else.
+
+        For example, revision 20 has the chain [A, B], and revision 21 removes the frozen A. B goes on
+        to commit updates alone. ZooKeeper is then restored to revision 20. If the leader built on that
+        map, it could make A the primary again and lose B's updates. Instead, it finds revision 21 in
+        its own cache or in B's reply to a probe, and stores that map again.
+
         Raises:
             InvalidDocument: The stored map is invalid.
         """
@@ -456,7 +476,10 @@ class Leader:
         return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
 
     def _may_preempt(self, view: LeaderView, run: str) -> bool:
-        """Return True if another run is waiting and the driver of the active ``run`` is gone."""
+        """Return True if ``run`` may be ended once it has finished, to make room for a waiting run.
+
+        This requires that its driver is gone and that its scheduler can be asked.
+        """
         scheduler, spec = view.map.scheduler(run), view.runs.get(run)
         if scheduler is None or scheduler.id in view.unreachable:
             return False

@@ -74,18 +74,27 @@ class LeaderView:
 
     @property
     def lost_runs(self) -> list[str]:
-        """The active runs that the coordinator lost, and that are neither resubmitted nor over."""
+        """The active runs whose configuration the coordinator has lost.
+
+        A run leaves this list when its driver resubmits it or when it ends.
+        """
         known = {*self.runs, *self.invalid_runs, *self.outcomes}
         return [name for name in self.runs_in_doubt if name not in known]
 
     @property
     def runs_in_doubt(self) -> list[str]:
-        """The active runs for which a missing configuration does not prove a withdrawal."""
+        """The active runs whose configuration may be missing because the coordinator lost data.
+
+        For any other run, a missing configuration means that the run was withdrawn.
+        """
         return [name for name, run in self.map.runs.items() if self.map_lost or run.config_lost]
 
     @property
     def queued_runs(self) -> list[str]:
-        """The submitted runs that have neither started nor ended: the map's queue, then new ones."""
+        """The submitted runs that have neither started nor ended, in the order of the queue.
+
+        Runs that are not in the map's queue yet come last, sorted by name.
+        """
         waiting = self.runs.keys() - self.outcomes - self.map.runs.keys()
         listed = [run.name for run in self.map.queue if run.name in waiting]
         return [*dict.fromkeys([*listed, *sorted(waiting)])]

@@ -18,7 +18,7 @@ from paramserver.config.spec.table import Fraction, Offset
 
 MAX_GROUPS = 4096
 MAX_UNUSED_RANGES = 16384
-"""Limits of one request, which keep its metadata below 1 MiB."""
+"""The most unused ranges in one request. With `MAX_GROUPS`, it keeps the metadata below 1 MiB."""
 MAX_WEIGHT = 1e30
 """The largest weight of a microbatch."""
 
@@ -95,7 +95,10 @@ def check_unused(ranges: Ranges, size: int) -> None:
 
 
 def overlapping(items: tuple[T, ...], start: int, stop: int) -> tuple[T, ...]:
-    """Return those of some ascending groups or ranges that have elements in ``[start, stop)``."""
+    """Return the groups or ranges in ``items`` that have an element in ``[start, stop)``.
+
+    The items must be in ascending order.
+    """
     if start >= stop:
         return ()
     first = bisect_right(items, start, key=itemgetter(1))
@@ -117,7 +120,7 @@ def local_ranges(ranges: Ranges, start: int, stop: int) -> Ranges:
 
 
 def intersection(left: Ranges, right: Ranges) -> Ranges:
-    """Return the elements that are in both."""
+    """Return the ranges of the elements that are in both ``left`` and ``right``."""
     if not left or not right:
         return ()
     return tuple(

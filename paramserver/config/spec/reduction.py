@@ -7,6 +7,12 @@ is the sum of its left half plus the sum of its right half (pairwise summation: 
 
 Two subtrees are either disjoint or nested, so a shard can always tell which of two overlapping
 partial sums to keep.
+
+For example, let four microbatches have the float32 gradients 1e8, 1, -1e8 and 1. The tree computes (1e8
++ 1) + (-1e8 + 1), which rounds to 0. Suppose that worker A has microbatches 0 to 2 and worker B has
+microbatch 3. If A added up all of its own, the total would be ((1e8 + 1) - 1e8) + 1, which is 1, and so
+the weights would depend on the assignment. Instead, A sends the subtrees [0, 2) and [2, 3) separately.
+The shard adds [2, 3) to B's [3, 4) and then adds the two halves, which gives 0 again.
 """
 
 from __future__ import annotations

@@ -142,7 +142,10 @@ class RowsSpec(FrozenModel):
 
     @property
     def width(self) -> int:
-        """The float32 columns of a stored row: weights, optimizer state, and with expiry a stamp."""
+        """The number of float32 values in a stored row.
+
+        A row has its weights and its optimizer state. If rows expire, it also records its last update.
+        """
         return self.dim + self.optimizer.state_columns(self.dim) + (self.expire_after is not None)
 
 
@@ -183,7 +186,7 @@ def _first_keys(slices: int) -> Keys:
 
 
 def slice_offsets(keys: Keys, slices: int) -> list[int]:
-    """Return where ascending keys divide: slice ``i`` owns ``keys[offsets[i]:offsets[i + 1]]``."""
+    """Divide ascending keys among slices: slice ``i`` owns ``keys[offsets[i]:offsets[i + 1]]``."""
     return [*keys.searchsorted(_first_keys(slices)).tolist(), len(keys)]
 
 
@@ -201,9 +204,10 @@ def initial_rows(spec: RowsSpec, keys: Keys) -> Floats:
 
 
 class RowBlock(NamedTuple):
-    """Some rows: ascending distinct ``keys``, uint64 [n], and their ``values``, float32 [n, columns].
+    """A set of rows, with their keys and their values.
 
-    The arrays are never modified.
+    ``keys`` is uint64 [n], ascending and distinct, and ``values`` is float32 [n, columns]. The arrays
+    are never modified.
     """
 
     keys: Keys
@@ -266,7 +270,7 @@ def put_rows(array: Floats, positions: npt.NDArray[np.intp], rows: Floats) -> No
 
 
 def _starts(ascending: Keys) -> npt.NDArray[np.bool_]:
-    """Mark the first of each run of equal keys."""
+    """Return a mask that is True for the first occurrence of each key in an ascending array."""
     starts = np.ones(len(ascending), np.bool_)
     np.not_equal(ascending[1:], ascending[:-1], out=starts[1:])
     return starts
@@ -303,9 +307,10 @@ def distinct_keys(ids: Ids) -> tuple[Keys, npt.NDArray[np.intp]]:
 
 
 def coalesce(ids: Ids, values: Floats) -> RowBlock:
-    """Return the block of ids, int64 [n], and their values, float32 [n, columns].
+    """Return a block with one row for each distinct id.
 
-    The values of an id that repeats are summed, in an order that depends only on theirs.
+    ``ids`` is int64 [n], and ``values`` is float32 [n, columns]. The values of a repeated id are
+    summed, in an order that depends only on their order in ``values``.
     """
     ascending, order = _stable_sort(keys_of(ids))
     starts = _starts(ascending)
@@ -336,7 +341,10 @@ def add_blocks(left: RowBlock, right: RowBlock) -> RowBlock:
 
 
 def merge_blocks(blocks: Sequence[RowBlock]) -> RowBlock:
-    """Return the union of one or more blocks; a key that is in several has the first one's values."""
+    """Return the union of one or more blocks.
+
+    A key that is in several blocks gets its values from the first of those blocks.
+    """
     if len(blocks) == 1:
         return blocks[0]
     keys, values = _concatenate(blocks)

@@ -71,7 +71,9 @@ def _require_loss(sums: Mapping[str, float]) -> Mapping[str, float]:
 Sums = Annotated[
     dict[MetricName, float], Field(max_length=MAX_METRICS), AfterValidator(_require_loss)
 ]
-"""Metrics summed over examples, by name: "loss" and up to 15 others, named in 40 characters."""
+"""Metrics summed over examples, by name. There is always "loss", and there may be 15 others. A name has
+at most 40 characters.
+"""
 
 
 class EarlyStoppingSpec(FrozenModel):
@@ -249,7 +251,7 @@ class RunSpec(FrozenModel):
 
     @property
     def approximation(self) -> str | None:
-        """The guarantee that compression or DiLoCo gives up, for the run's summary; else None."""
+        """A note for the run's summary on why compression or DiLoCo is not reproducible, or None."""
         if self.diloco is not None:
             return (
                 "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "
@@ -269,10 +271,11 @@ class RunSpec(FrozenModel):
 
     @property
     def mode(self) -> Mode:
-        """What workers push.
+        """The kind of value that workers push.
 
-        This is a gradient ("gradient") or the result of local steps: the change of the weights
-        ("delta", "diloco"), the weights ("average"), or the sum of the gradients ("downpour").
+        In the mode "gradient", they push a gradient. In the other modes they push the result of local
+        steps, which is the change of the weights ("delta", "diloco"), the weights themselves
+        ("average"), or the sum of the gradients ("downpour").
         """
         if self.diloco is not None:
             return "diloco"
@@ -288,9 +291,10 @@ class RunSpec(FrozenModel):
         return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
 
     def shard_rate(self, fixed_rate: float | None) -> float | None:
-        """Return the learning rate that a push asks for, given the one that an operator has set.
+        """Return the learning rate that a push tells the shards to use, or None for their own schedule.
 
-        The result of a local optimizer already includes the rate.
+        ``fixed_rate`` is the rate that an operator has set, if any. If the workers have a local
+        optimizer, they have already applied that rate, so the result is None.
         """
         return fixed_rate if self.local_optimizer is None else None
 

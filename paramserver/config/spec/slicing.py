@@ -11,12 +11,14 @@ ALIGNMENT = 128
 MIN_SLICE_BYTES = 4 * 1024
 """The lowest minimum slice size that a table can ask for."""
 SLICE_OVERHEAD_BYTES = 250_000
-"""Transferring and updating this much takes about as long as handling one more slice."""
+"""The fixed cost of one more slice, as the bytes that take as long to transfer and update."""
 MAX_SLICE_BYTES = 4 * 1024 * 1024
 TARGET_SLICES = 16
 MAX_SLICES = 4096
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
-"""The most dense weights in a slice that also has rows, whose cost grows with the slices."""
+"""The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`
+because each additional slice makes requests for rows more expensive.
+"""
 
 
 def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ...]:
@@ -51,7 +53,11 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
 
 @lru_cache(maxsize=64)
 def even_bounds(size: int, slices: int) -> tuple[int, ...]:
-    """Like `slice_bounds`, for a table with rows: ``slices`` or more; some may be empty."""
+    """Partition the ``size`` dense elements of a table that also has sparse tables.
+
+    The result has the same form as that of `slice_bounds`. There are at least ``slices`` slices, and
+    some of them may have no dense elements.
+    """
     slices = min(max(slices, -(-size * ITEMSIZE // MAX_MIXED_SLICE_BYTES)), MAX_SLICES)
     slice_bytes = max(-(-size * ITEMSIZE // slices), MIN_SLICE_BYTES)
     elements = -(-slice_bytes // ALIGNMENT) * ALIGNMENT // ITEMSIZE

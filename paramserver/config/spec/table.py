@@ -49,8 +49,8 @@ MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
 MAX_EMPTY_ROWS_BYTES, EMPTY_STORE_BYTES = 256 << 20, 2048
-"""What a table's sparse tables may take before they have a row; each has one record and this overhead
-in every slice.
+"""The most memory that a table's sparse tables may take while they are still empty, and the fixed
+overhead of one sparse table in one slice. Each also takes the space of one row in every slice.
 """
 DEFAULT_DENSITY = 0.02
 RUN_TABLE_SUFFIX = "/model"
@@ -364,7 +364,10 @@ def check_table_name(name: object) -> None:
 
 
 def optimizer_spec(optimizer: Optimizer) -> OptimizerSpec:
-    """Convert an `Optimizer` to the kernels' `OptimizerSpec`: no schedule, the initial momentum."""
+    """Convert an `Optimizer` to the `OptimizerSpec` that the kernels take.
+
+    That type has no schedules, so it gets the momentum of the first update.
+    """
     return OptimizerSpec(
         name=optimizer.name,
         momentum=optimizer.hyperparameters_at(0)[1],
@@ -378,7 +381,9 @@ def optimizer_spec(optimizer: Optimizer) -> OptimizerSpec:
 
 
 RESERVED_COPIES = 3
-"""The copies of a slice that its shadows may always take: in BSP, two steps' and a difference."""
+"""The number of copies of a slice that a primary reserves memory for if the table is compressed. BSP
+needs the shadows of two steps, and the difference between them.
+"""
 
 
 def shadow_bytes(spec: TableSpec) -> int:

@@ -5,7 +5,8 @@ it or its device hangs. If another worker is idle meanwhile, the first worker is
 straggler and its task is reassigned. In BSP and in evaluation both workers may run the task, and
 the first result wins. In SSP and ASP the straggler is evicted, because its minibatches may be
 pushed again only after the shards have fenced it off. A BSP worker without microbatches is
-calibrated now and then, so that it gets work once it is fast enough.
+calibrated now and then: it computes a microbatch only to measure its speed, so that it gets work again
+once it is fast enough.
 
 A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
 longest recent task of any worker, and at least the run's timeout. A worker that keeps no other
@@ -27,7 +28,9 @@ from paramserver.scheduler.run_document import WorkerEventKind
 from paramserver.scheduler.state.records import Worker
 
 MIN_CALIBRATION_INTERVAL, MAX_CALIBRATION_INTERVAL = 1.0, 60.0
-"""Seconds between the calibrations of a worker that is left out; the interval doubles."""
+"""The first and the longest interval, in seconds, between two speed measurements of a BSP worker that
+has no microbatches. The interval doubles after each measurement.
+"""
 
 
 def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
@@ -98,7 +101,7 @@ def record_progress(
 
 
 def postpone_calibration(worker: Worker, now: float) -> None:
-    """Start the interval until a worker's next calibration."""
+    """Set the time of a worker's next speed measurement, later with each one it has had."""
     interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations - 1, 30)
     worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
 
@@ -143,7 +146,7 @@ def stragglers(run: Run, now: float) -> dict[str, str]:
 
 
 def record_stragglers(run: Run, now: float) -> None:
-    """Log each worker that started or stopped straggling since the last tick in the journal."""
+    """Add a journal event for each worker that started or stopped straggling since the last tick."""
     reasons = stragglers(run, now)
     for peer, worker in run.workers.active.items():
         if worker.reported_straggling != (straggling := peer.name in reasons):
@@ -176,7 +179,11 @@ def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
 
 
 def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
-    """Return a worker's plan if it has not completed it, or a calibration if it is left out."""
+    """Return a BSP worker's next task, or None if it must wait.
+
+    A worker with microbatches gets its plan, unless it has completed that plan. A worker without
+    microbatches gets a calibration, which measures its speed, when one is due.
+    """
     if run.step.has_work(worker.id):
         return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None
     if now < worker.calibrate_at or not run.step.assignments or run.workers.is_disabled(worker):
@@ -206,7 +213,10 @@ def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
 
 
 def reclaim(run: Run, worker: Worker) -> None:
-    """Give a worker's microbatches and evaluation range to the others; the first result wins."""
+    """Give a worker's microbatches and evaluation range to the other workers.
+
+    The worker may still finish them. Whichever result arrives first is used.
+    """
     run.step.reclaim(worker, run.workers)
     if worker.assignment is not None and worker.assignment.evaluate:
         run.evaluations.requeue(worker.assignment)

@@ -89,7 +89,10 @@ def _require_training(run: Run) -> None:
 
 
 def _require_optimizer(run: Run, setting: str) -> None:
-    """Refuse to change `setting` unless an optimizer is training the whole model."""
+    """Raise an error unless an operator may change `setting` now.
+
+    The run must be training the whole model with an optimizer that its recipe configures.
+    """
     if run.spec.runs_script or run.statistics.reported_rate is not None or run.step.rates:
         owner = "its script" if run.spec.runs_script else "its workers' code"
         raise Rejected(f"the {setting} of run {run.spec.name} cannot be changed: {owner} sets it")
@@ -101,7 +104,10 @@ def _require_optimizer(run: Run, setting: str) -> None:
 
 
 def _require_worker(run: Run, name: str) -> None:
-    """Refuse a name that the run does not know. An evicted worker may be about to rejoin."""
+    """Raise an error unless the run is training and knows a worker called `name`.
+
+    Evicted workers count as known, because they may be about to rejoin.
+    """
     _require_training(run)
     workers = run.workers
     if name not in {*workers.by_name, *workers.disabled, *(peer.name for peer in workers.evicted)}:

@@ -27,9 +27,10 @@ from paramserver.scheduler.messages import (
 
 @message(176)
 class Tick:
-    """Periodic timer event that triggers timeout checks for workers and the driver.
+    """A periodic event that makes the run check the timeouts of its workers and its driver.
 
-    While ``starved``, the leader allots the run no worker, and the run waits for one without a timeout.
+    ``starved`` is True while the leader gives the run no worker. The run does not fail for lack of
+    workers during that time.
     """
 
     starved: bool = False
@@ -60,7 +61,10 @@ class Suspected:
 
 @message(179)
 class RequestExpired:
-    """A worker's long poll timed out: a `RequestPull` if `pulls`, else a request for work."""
+    """A worker's long poll has timed out.
+
+    The poll was a `RequestPull` if `pulls` is True, and otherwise a request for work.
+    """
 
     worker: str
     incarnation: int
@@ -82,7 +86,7 @@ class EvictionConfirmed:
 
 @message(181)
 class EvalStatsReceived:
-    """Evaluation statistics for an assignment of test examples; the worker's report follows."""
+    """A worker has sent the evaluation statistics of an assignment. Its report is the next event."""
 
     assignment: int
     stats: bytes

@@ -201,7 +201,8 @@ def _report(run: Run, report: Report, now: float) -> Answer | None:
         if reserved is not None:
             return reserved
     if not report.wants_work:
-        if report.progress is not None and run.finished:  # its push may wait for a banned worker
+        # An empty plan frees a worker whose push still waits for a banned worker's microbatches.
+        if report.progress is not None and run.finished:
             return replace(run.step.plan_for(worker, workers), windows=[])
         if report.progress is not None and report.progress.plan != worker.plan:
             return run.step.plan_for(worker, workers)
@@ -219,7 +220,7 @@ def _report(run: Run, report: Report, now: float) -> Answer | None:
 def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
     """Record a DiLoCo worker's position, and give it the assignments that it asks for."""
     run.workers.raise_if_evicted(worker.id)
-    if progress.trained not in (0, worker.trained):  # heartbeats tell if it waits for a round
+    if progress.trained not in (0, worker.trained):  # only new examples count as progress
         assignment.record_completion(run, worker, 0, now)
     worker.trained = progress.trained
     ranges = run.ranges
@@ -260,7 +261,7 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
 def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     """Apply the results and errors in a report that is not a duplicate."""
     calibrated = report.speed is not None and report.progress is None
-    pushed = report.ranges and run.spec.diloco is None  # else they were trained long ago
+    pushed = report.ranges and run.spec.diloco is None  # DiLoCo reports them a round late
     if report.initialized or calibrated or pushed or report.evaluated:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, *_ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
@@ -336,7 +337,10 @@ def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
 
 
 def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
-    """Return the run's checkpoint state, or in BSP the future step at which it will be saved.
+    """Return the state for a checkpoint, or the step at which that state will be saved.
+
+    While BSP workers are training, the shards may be ahead of the scheduler, so the reply names a
+    future step. Otherwise it has the current state.
 
     Raises:
         NotReady: Training has not started.

@@ -52,7 +52,7 @@ def build_directive(run: Run, now: float) -> Directive:
 
 
 def _phase(run: Run) -> Phase:
-    """Return the user-visible phase: the solver's brief updates between passes count as training."""
+    """Return the phase that users see, in which the solver's brief updates count as training."""
     return Phase.TRAIN if run.phase is Phase.SOLVE else run.phase
 
 

@@ -139,12 +139,12 @@ class Run:
 
     @property
     def stopped_because(self) -> str | None:
-        """Why the run ends before its last epoch, or None if it does not."""
+        """Why the run is ending before its last epoch, or None if nothing has stopped it."""
         return self.stop_reason if self.stop_reason is not None else self.early_stopping.reason
 
     @property
     def stride(self) -> int:
-        """Number of examples per step (BSP) or per push (SSP, ASP), or local step (DiLoCo)."""
+        """The examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
         return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
 
     @property
@@ -159,7 +159,7 @@ class Run:
 
     @property
     def _last_epoch(self) -> int:
-        """The number of the last epoch that has ended, from 1, even if the step limit ended it."""
+        """The number, from 1, of the last epoch that has ended or that the step limit has cut short."""
         return self.statistics.epochs_done + (self.step.at_limit and self.step.position > 0)
 
     @property
@@ -263,7 +263,8 @@ class Run:
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
         stopping = self.stopped_because is not None
-        keeps_ranges = self.spec.diloco is not None  # it may have trained them, and gets no more
+        # A DiLoCo worker keeps its ranges even if it must stop: it may have trained them already.
+        keeps_ranges = self.spec.diloco is not None
         if stopping and not keeps_ranges:
             self.ranges.release(worker)
         elif self.workers.is_disabled(worker) and not keeps_ranges:
@@ -308,7 +309,11 @@ class Run:
         self.reschedule()
 
     def _end_if_drained(self, now: float) -> None:
-        """End SSP or ASP training after the last epoch, or after the last assignment when stopping."""
+        """End SSP or ASP training if no work is left.
+
+        That is the case after the last epoch, or when the run is stopping and no worker has an
+        assignment.
+        """
         if self.phase is not Phase.TRAIN or self.in_bsp:
             return
         stopped = self.stopped_because is not None and self.ranges.bound.min_step is None
@@ -508,7 +513,8 @@ class Run:
     def request_snapshot(self, ahead: int) -> int:
         """Schedule a BSP snapshot at least `ahead` steps from now, and return that step.
 
-        It is not inside a window that is already assigned, where the shards may be by now.
+        The step is never inside a window that is already assigned, because the shards may have passed
+        such a step by now.
         """
         self.snapshot, self.snapshot_step = None, max(self.step.number + ahead, self.step.horizon)
         return self.snapshot_step

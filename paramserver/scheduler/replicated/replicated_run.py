@@ -53,7 +53,7 @@ class LogEntry(NamedTuple):
 
 
 class CommandOutput(NamedTuple):
-    """The instructions produced by command `number`."""
+    """The instructions that the run returned for the command with this `number`."""
 
     number: int
     instructions: list[Instruction]
@@ -65,6 +65,12 @@ class ReplicatedRun:
     No peer may observe anything that a failover could roll back, so the primary holds back
     instructions until their command is committed. Backups discard their instructions: a peer that
     got no reply retries with the next primary.
+
+    For example, the primary handles w1's request for work as command 41, which assigns examples 0 to
+    640. Suppose that it replied at once and then died. Its backup, which has only 40 commands, would
+    assign the same examples to w2, and both workers would train them. Instead, the reply waits until
+    all backups have command 41. If the primary dies before that, w1 has received nothing and sends its
+    request to the new primary. If that replica has command 41, it gives w1 the same assignment.
 
     Run time is in seconds since the attempt started and is recorded in the commands. A new primary
     continues from the last command's time, so a failover does not count against workers'

@@ -24,6 +24,18 @@ log = logging.getLogger(__name__)
 class Evictions:
     """Fences off the evicted workers whose assignments the run withholds.
 
+    In SSP and ASP, the range of an evicted worker may go to another worker only after every primary
+    rejects the evicted worker's pushes. The evicted worker may be merely frozen or cut off from the
+    scheduler, and the shards cannot recognize two workers' pushes for the same examples as duplicates.
+    Without the fence, both workers could train the whole range, and nobody would count it.
+
+    For example, w1 holds examples 0 to 640, has reported those up to 256, and freezes. The scheduler
+    evicts w1 and withholds examples 256 to 640. Shard A confirms the fence but shard B does not
+    respond, so the range stays withheld and this class tries again. Once B or its successor has
+    confirmed, `Run.confirm_eviction` requeues the range for w2. When w1 wakes up, both shards reject
+    its pushes. Only a push that a shard accepted before the fence can be applied twice. The
+    confirmations reveal that push, and the run counts its examples as repeated.
+
     Args:
         replicated: The run.
         pool: Connections to the shards.

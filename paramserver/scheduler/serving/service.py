@@ -303,9 +303,10 @@ class SchedulerService:
             self._watched.clear()
 
     async def _probe_disconnected(self, group: asyncio.TaskGroup) -> None:
-        """Evict a disconnected worker without a grace period if its process has exited.
+        """Evict each disconnected worker without a grace period if its process has exited.
 
-        The leader does that for a worker that is also a shard, by removing it from the chains.
+        This is needed for workers that hold no slices. If a worker is also a shard, the leader removes
+        it from its chains, which has the same effect.
         """
 
         async def probe(peer: PeerId, address: str) -> None:
@@ -328,7 +329,7 @@ class SchedulerService:
 
     @property
     def _withheld(self) -> str | None:
-        """Why the leader allots no worker to the run, if it does not."""
+        """The reason why the leader gives this run no worker, or None if it withholds none."""
         entry = self._view.map.runs.get(self.spec.name)
         return entry.waits_for if entry is not None else None
 

@@ -117,7 +117,10 @@ class EarlyStopping:
 
 
 def exploded(loss: float | None, untrained: float | None) -> bool:
-    """Return True if `loss` is NaN or far above the `untrained` model's; False if either is None."""
+    """Return True if `loss` is NaN or far above `untrained`, the loss of an untrained model.
+
+    The result is False if either value is None.
+    """
     return loss is not None and untrained is not None and not loss <= DIVERGENCE_FACTOR * untrained
 
 

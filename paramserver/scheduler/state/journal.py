@@ -106,7 +106,11 @@ class Journal:
         )
 
     def record_learning_rate(self, rate: float, first_step: int | None, now: float) -> None:
-        """Record that the rate is `rate` from BSP step `first_step`, or else from the next range."""
+        """Record that an operator has set the learning rate to `rate`.
+
+        In BSP, the rate applies from `first_step`. In SSP and ASP, `first_step` is None, and the rate
+        applies from each worker's next assignment.
+        """
         start = "each worker's next assignment" if first_step is None else f"step {first_step}"
         self.notices.append(
             {
@@ -119,7 +123,7 @@ class Journal:
         )
 
     def record_microbatches(self, count: int, message: str, now: float) -> None:
-        """Record a change of, or advice on, the `count` of microbatches per step."""
+        """Record that a step now has `count` microbatches, or advice to use more than `count`."""
         self.notices.append(
             {**self.stamp(now), "kind": "microbatches", "message": message, "microbatches": count}
         )

@@ -46,7 +46,7 @@ class MetricSums:
 
     @property
     def divisor(self) -> float:
-        """The summed weight, in which a result without a weight counts its examples."""
+        """The number by which the sums are divided: `weight` if it is set, and otherwise `examples`."""
         return self.examples if self.weight is None else self.weight
 
     def add(self, *results: MetricSums) -> None:
@@ -83,7 +83,10 @@ MAX_POINTS = 128
 
 @dataclass(slots=True)
 class CurvePoint:
-    """Metrics of consecutive results, with the example count and learning rate at the last one."""
+    """One point of a learning curve, which sums the metrics of consecutive results.
+
+    `examples` and `learning_rate` are the run's values at the last of these results.
+    """
 
     examples: Count
     learning_rate: float
@@ -229,7 +232,7 @@ class Worker:
 
     @property
     def training(self) -> list[Assignment]:
-        """Its training assignments, in order."""
+        """The worker's current training assignment, followed by those that it has reserved."""
         current = self.assignment
         return [] if current is None or current.evaluate else [current, *self.reserved]
 

@@ -1,4 +1,4 @@
-"""The statistics of a run: steps, examples, metrics, staleness and training time."""
+"""The statistics of a run: steps, examples, metrics, staleness, and where the time went."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from paramserver.scheduler.state.serialization import Spec
 RECENT_EXAMPLES = 4096
 """Number of examples after which `Statistics.recent` is reset."""
 MAX_DEPARTED = 32
-"""Number of departed workers that stay listed by name when another worker joins."""
+"""When a new worker reports its time, at most this many workers that have left stay listed."""
 
 
 @dataclass(slots=True)
@@ -45,7 +45,10 @@ class Seconds:
 
 @dataclass(slots=True)
 class TimeUsage:
-    """Reported time, for the whole run and by worker name, so over all incarnations of a worker."""
+    """The time that workers have reported, in total and for each worker name.
+
+    All incarnations of a worker share one entry.
+    """
 
     total: Seconds = field(default_factory=Seconds)
     workers: dict[str, Seconds] = field(default_factory=dict)
@@ -156,7 +159,7 @@ class Statistics(Totals):
 
     @property
     def learning_rate(self) -> float:
-        """The learning rate of the next server update; of the last one if the workers set it."""
+        """The learning rate of the next update, or the last reported rate if the workers choose it."""
         if self.reported_rate is not None or self.spec.runs_script:
             return self.reported_rate or 0.0
         return self.spec.optimizer.rate_at(self.steps, self.fixed_rate)
@@ -224,7 +227,10 @@ class Statistics(Totals):
             self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()
 
     def report_epoch(self, number: int, epoch: MetricSums, journal: Journal, now: float) -> None:
-        """Add epoch `number`, from 1, to the journal. `RunSpec.max_steps` may have cut it short."""
+        """Add the end of epoch `number`, counted from 1, to the journal.
+
+        This is also called for an epoch that `RunSpec.max_steps` has cut short.
+        """
         layer = self.spec.pretraining_layer_at(number - 1)
         self.last_epoch = epoch
         journal.epochs.append(

@@ -28,14 +28,18 @@ GRACEFUL_EXIT = "graceful shutdown"
 
 MAX_ACTIVITY_CHARS = 200
 MAX_PREPARATION = 3600.0
-"""Seconds by which preparing workers can extend `recovery_timeout`; they may hang or crash-loop."""
+"""The most seconds by which preparing workers can extend `recovery_timeout`. The limit is needed
+because a worker may hang, or crash repeatedly, while it prepares.
+"""
 PREPARING_NOTICE_AFTER = 3.0
-"""Seconds of preparation until the first journal event about it; the interval then doubles."""
+"""Seconds that a worker prepares before the journal first mentions it. Later notices come at doubling
+intervals.
+"""
 
 
 @dataclass(slots=True)
 class Preparation:
-    """What a worker that has yet to join is doing, and the times of its heartbeats, in seconds."""
+    """The activity of a worker that has not joined yet, and the times of its heartbeats."""
 
     activity: str
     first_seen: float
@@ -84,7 +88,7 @@ class Workers:
 
     @property
     def enabled_count(self) -> int:
-        """The length of `enabled`, without visiting every worker."""
+        """The number of enabled workers. It is faster than ``len(enabled)`` for many workers."""
         return len(self.active) - sum(name in self.by_name for name in self.disabled)
 
     def is_disabled(self, worker: Worker) -> bool:
@@ -185,7 +189,10 @@ class Workers:
         return worker.straggling is None or all(w.straggling for w in self.enabled)
 
     def eligible(self) -> list[PeerId]:
-        """Return the enabled workers that are not stragglers, or all of them if all are."""
+        """Return the enabled workers that are not stragglers.
+
+        If every enabled worker is a straggler, all of them are returned, so that the run can go on.
+        """
         enabled = self.enabled
         return [w.id for w in enabled if w.straggling is None] or [w.id for w in enabled]
 
@@ -218,7 +225,7 @@ class Workers:
                 yield peer, f"no heartbeat for {now - worker.last_seen:.1f} s"
 
     def waits_for(self, now: float) -> str | None:
-        """Return the "waiting for" status text of a run without enabled workers, else None."""
+        """Describe what a run without enabled workers is waiting for; return None if it has any."""
         if self.enabled_count:
             return None
         for name, state in self._live_preparations(now).items():
@@ -232,7 +239,7 @@ class Workers:
 
     @property
     def _remedy(self) -> str:
-        """How to give a run a worker if it has no enabled one."""
+        """The advice that tells a user how to get an enabled worker for this run."""
         if self.active:
             return f"run `paramserver runs set workers.{next(iter(self.active)).name}.enabled=true`"
         return f"start one with `{worker_command(self.spec)}`"

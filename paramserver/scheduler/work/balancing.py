@@ -14,7 +14,9 @@ from paramserver.base.spans import Span
 from paramserver.scheduler.messages import Speed
 
 TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
-"""Equal shares are kept unless others are faster by this fraction plus these seconds."""
+"""Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
+this many seconds.
+"""
 
 
 class Shares(NamedTuple):
@@ -50,7 +52,11 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
 
 
 def _makespan(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> float:
-    """Return the seconds of the slowest worker, which sends about one subtree per set bit."""
+    """Return the predicted seconds of a step, which are those of the slowest worker.
+
+    A worker pulls the weights once, and pushes about one subtree for each set bit in its count of
+    microbatches.
+    """
     return max(
         count * speed.example * examples + (count.bit_count() + 1) * speed.transfer
         for speed, count in zip(speeds, counts, strict=True)

@@ -138,19 +138,23 @@ class RangeAssigner:
         return _train_range(assignment, stride, worker.step, statistics)
 
     def _enter(self, worker: Worker) -> None:
-        """Start a worker no earlier than the slowest other one, so that lag does not accumulate."""
+        """Add a worker to the staleness bound, after raising its step to the slowest worker's.
+
+        A worker that was idle would otherwise hold back all others until it had caught up.
+        """
         worker.step = max(worker.step, self.bound.min_step or 0)
         self.bound.enter(worker.step)
 
     def reserve(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics
     ) -> TrainRange | None:
-        """Return the range that follows a worker's training assignment, reserving one if it has none.
+        """Return the range that follows a worker's training assignment, reserving one if necessary.
 
-        Requeued ranges and the last pushes of an epoch are not reserved: they go to whichever worker
-        is idle first, so that none waits for examples that a slower one has not even started. Nor
-        does an SSP worker that holds back all others reserve: its next assignment starts at their step,
-        with new weights. The arguments are those of `task_for`.
+        Requeued ranges and the last pushes of an epoch are not reserved. They go to whichever worker is
+        idle first, so that no worker waits for examples that a slower worker has not even started. An
+        SSP worker that is behind all the others gets no reservation either, because its next assignment
+        will start at their step and needs new weights. In these cases the result is None. The arguments
+        are those of `task_for`.
         """
         assignment, queue = worker.assignment, self.queue
         if assignment is None or assignment.evaluate:
@@ -177,10 +181,13 @@ class RangeAssigner:
         *,
         stopping: bool,
     ) -> tuple[list[AssignedRange], bool]:
-        """Reserve the minibatches that a DiLoCo worker asks for, unless an earlier reply was lost.
+        """Reserve another range for a DiLoCo worker that asks for more minibatches.
+
+        If the worker holds assignments that it does not know, an earlier reply was lost. Those
+        assignments are then returned again, and nothing new is reserved.
 
         Returns:
-            The assignments that the worker does not know, and True if there is none to give it now.
+            The assignments that are new to the worker, and whether it can get no more for now.
         """
         held = worker.training  # even the first is new if the worker has reported all that it knows
         new = [x for x in held if x.number > progress.known]
@@ -260,7 +267,10 @@ class RangeAssigner:
         return assignment
 
     def pop_finished_epochs(self) -> list[MetricSums]:
-        """Remove completed epochs and return their metrics; an epoch waits for all earlier ones."""
+        """Remove the completed epochs, and return their metrics in order.
+
+        An epoch is removed only after all earlier epochs are complete too.
+        """
         epochs, finished = self.queue.epochs, []
         while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples_in(min(epochs)):
             self.queue.next_epoch = max(self.queue.next_epoch, min(epochs) + 1)  # if cut short
@@ -304,7 +314,10 @@ class RangeAssigner:
                 self.bound.leave(worker.step)
 
     def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
-        """Return the queue as if all assignments ended now. It shares its epochs with `self`."""
+        """Return the queue as it would be if all assignments ended now.
+
+        The result shares its `Epoch` objects with the live queue, so the caller must not change them.
+        """
         held = [
             x for worker in workers for x in (worker.assignment, *worker.reserved) if x is not None
         ]

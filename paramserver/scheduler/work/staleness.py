@@ -18,6 +18,16 @@ class StalenessBound:
     (Ho et al. 2013, "More Effective Distributed ML via a Stale Synchronous Parallel Parameter
     Server").
 
+    A worker's step advances only when it reports a committed push. So the weights that a worker pulls
+    for step `s` contain every push that the workers with an assignment made before step `s -
+    staleness`. Without the bound, a fast worker's gradients could be based on weights that lack
+    arbitrarily many updates of a slow worker. Workers without an assignment are left out, because they
+    will not advance and would block the others forever.
+
+    For example, let `staleness` be 2, with w1 at step 5 and w2 at step 7. Then w2 may pull for step 7,
+    because 5 >= 7 - 2. Its pull for step 8 waits until w1 has reported a push and so reached step 6, or
+    until w1 finishes its assignment or is evicted.
+
     Attributes:
         staleness: The bound, in steps.
         floor: Step at which a joining worker starts: `min_step`, or its last value if no worker
@@ -58,7 +68,7 @@ class StalenessBound:
         self.floor = self.steps[0]
 
     def only_one_before(self, step: int) -> bool:
-        """Return True if several workers have assignments, and all but one have reached `step`."""
+        """Return True if exactly one of several workers with assignments has not reached `step`."""
         return len(self.steps) > 1 and self.steps[0] < step <= self.steps[1]
 
     def admits(self, step: int) -> bool:

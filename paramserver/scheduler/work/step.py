@@ -32,10 +32,13 @@ LOOKAHEAD_REPORTS = 3
 MAX_LOOKAHEAD = 512
 """Maximum number of steps that are assigned ahead."""
 MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
-"""Waiting workers take over microbatches that need this long, if they are this much faster."""
+"""Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
+more seconds, and they would finish faster by this factor.
+"""
 MIN_HINT_SECONDS, MIN_HINT_GAIN, HINT_AFTER_STEPS = 0.02, 0.2, 8
-"""More microbatches are suggested if one takes this long, and a step would be this much shorter,
-once an attempt has trained this many steps. Smaller microbatches are dominated by overhead.
+"""The conditions for advising more microbatches per step: the least seconds that a microbatch takes,
+the least fraction by which a step would shorten, and the least steps that the attempt has trained.
+Shorter microbatches would be dominated by overhead.
 """
 HINT_MICROBATCHES_PER_WORKER = 8
 
@@ -58,7 +61,7 @@ class WindowAssignment:
         return gaps
 
     def distribute(self, gaps: list[Span], workers: Sequence[Worker], counts: list[int]) -> None:
-        """Give each worker its count of the microbatches in `gaps`, which this consumes."""
+        """Give `counts[i]` of the microbatches in `gaps` to `workers[i]`; remove them from `gaps`."""
         for worker, count in zip(workers, counts, strict=True):
             if count:
                 worker.plan += 1
@@ -110,7 +113,7 @@ class BspSteps:
 
     @property
     def horizon(self) -> int:
-        """The first step that is not assigned. No slice can be past it."""
+        """The first step that is not assigned yet. No slice can have applied this step."""
         return self.assignments[-1].window.end if self.assignments else self.number
 
     @property
@@ -163,7 +166,10 @@ class BspSteps:
         return self.horizon > before
 
     def _next_position(self) -> tuple[int, int] | None:
-        """Return the (epoch, position) at the horizon, or None if no step may be assigned there."""
+        """Return the (epoch, position) at which the next window starts, or None if it must wait.
+
+        No window is assigned beyond a validation or beyond the last epoch.
+        """
         if not self.assignments:
             return self.epoch, self.position
         spec, last = self.spec, self.assignments[-1].window
@@ -173,7 +179,11 @@ class BspSteps:
         return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
 
     def _candidates(self, workers: Workers) -> list[Worker]:
-        """Return the workers that may get microbatches; a late one must be measured first."""
+        """Return the workers that may get microbatches.
+
+        A worker that has neither microbatches nor a measured speed is left out, unless there is no
+        other worker.
+        """
         eligible = [workers.active[peer] for peer in workers.eligible()]
         return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
 
@@ -185,7 +195,11 @@ class BspSteps:
             assignment.distribute(gaps, candidates, shares.counts)
 
     def _adapt_microbatches(self, stride: int, workers: Workers, now: float) -> None:
-        """Add microbatches for workers that joined, or suggest more of them for unequal workers."""
+        """Adapt the number of microbatches per step to the workers, or advise the user to do so.
+
+        If the run allows it, the number grows when there are more workers than microbatches. If the
+        workers' speeds differ and smaller microbatches would shorten a step, the journal says so once.
+        """
         live = [w for w in self._candidates(workers) if w.speed is not None and not w.is_doubtful]
         count, limit = self.microbatches, stride // self.spec.local_steps
         grows = self.spec.elastic_microbatches and count < min(len(live), limit)
@@ -232,7 +246,7 @@ class BspSteps:
     # Reassigning
 
     def reclaim(self, worker: Worker, workers: Workers) -> None:
-        """Reassign a worker's microbatches; it gets new ones only after it is measured again."""
+        """Give a worker's microbatches to the others, and forget its speed so that it is remeasured."""
         worker.plan += 1
         worker.speed = None
         for assignment in self.assignments:
@@ -267,9 +281,10 @@ class BspSteps:
             self._cover(assignment, candidates)
 
     def should_take_over(self, worker: Worker, remaining: float, workers: Workers) -> bool:
-        """Return True if the others would finish a worker's microbatches much sooner than it.
+        """Return True if waiting workers would finish a worker's microbatches much sooner than it.
 
-        This is a backup task (Dean and Ghemawat 2004; Dean et al. 2012, Sandblaster).
+        The waiting workers then compute the same microbatches, as a backup task (Dean and Ghemawat
+        2004; Dean et al. 2012, Sandblaster).
 
         Args:
             worker: A worker that is computing.
@@ -330,8 +345,19 @@ class BspSteps:
     def can_close(self, workers: Workers) -> bool:
         """Return True if step `number` is committed and no more of its metrics will arrive.
 
-        Metrics that a dead worker had not reported are lost, because the weights have moved on. A
-        solver needs them all, and keeps the weights until they are recomputed.
+        A step must be committed on every slice before it closes. The scheduler counts a closed step and
+        never assigns it again, but a failover can undo a step that is only applied. If such a step were
+        closed, no worker would recompute it, and the slice that lost it could never advance.
+
+        For example, w1 and w2 report all microbatches of step 7 while `committed` is still 7. Then w1
+        dies together with a primary whose backup lacks step 7. Because the step is still open, w2 gets
+        w1's microbatches and computes the step again. Step 7 closes when a worker reports that
+        `committed` is 8.
+
+        A committed step does not wait for the metrics of a dead worker. They are lost, because the
+        weights that they were computed with are gone. A run with a solver does wait: the solver needs
+        the whole loss, and it keeps the weights until another worker has recomputed the missing
+        microbatches.
         """
         if self.number >= self.committed:
             return False
@@ -385,7 +411,10 @@ class BspSteps:
 
 
 def _shares(workers: Iterable[Worker], microbatches: int, examples: float) -> Shares:
-    """Balance microbatches over workers; one without a warm estimate counts as the median."""
+    """Divide microbatches among workers by their speed.
+
+    A worker whose speed is unknown, or was measured too briefly, is assumed to have the median speed.
+    """
     speeds = [worker.speed for worker in workers]
     known = [speed for speed in speeds if speed is not None]
     typical = median_low([speed for speed in known if speed.warm] or known or [Speed()])

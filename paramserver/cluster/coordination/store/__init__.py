@@ -1,16 +1,18 @@
-"""A ZooKeeper-style coordination store: one interface and three backends.
+"""A ZooKeeper-style coordination store with one client and three backends.
 
-interface               the store protocol, its operations and session state
-session                 the client: implements the store over any backend's link
-reconnect               keepalives and reconnection
-watches                 client-side watch registry
-link                    the connection protocol that a backend implements
-messages                request and reply messages
-tree                    in-memory znodes, sessions and watches, without I/O
-service                 serves requests from a tree
-embedded                backend: a tree in this process
-remote                  backend: a tree hosted by another peer
-ensemble                backend: a ZooKeeper ensemble
-zookeeper               translates store messages to ZooKeeper requests
-zookeeper_connection    one connection to one ZooKeeper server
+The store offers znodes, sessions and watches. It knows nothing about peers, leaders or cluster maps;
+see `paramserver.cluster.coordination` for those.
+
+    interface               the operations, the session's state and the link; start reading here
+    session                 the client, which works over any backend's link
+    reconnect               sends keepalives, and reconnects after a failure
+    watches                 the client's list of pending watches
+    messages                the requests and replies that a link carries
+    tree                    znodes, sessions and watches in memory, without I/O
+    service                 serves requests from a tree
+    embedded                the backend for a tree in this process
+    remote                  the backend for a tree that another peer hosts
+    ensemble                the backend for a ZooKeeper ensemble
+    zookeeper               translates the store's messages to ZooKeeper requests
+    zookeeper_connection    one connection to one ZooKeeper server
 """

@@ -185,11 +185,12 @@ class StoreSession:
 
     @property
     def quiesced(self) -> bool:
-        """True if a peer without ephemeral znodes can be assumed to have left.
+        """True if every live peer has had time to register, so that a missing peer has really left.
 
-        After a long ensemble outage all sessions have expired and peers re-register at different
-        times, so this is False for T plus a grace period after reconnecting. A disconnection shorter
-        than the validity does not restart that period.
+        After a long outage of an ensemble, all sessions have expired and the peers register again at
+        different times. So this is False for the session timeout plus a grace period after
+        reconnecting. A disconnection that is too short to expire a session does not restart that
+        period.
         """
         return self.single or self.clock() - self._connected_at > self.timeout + REJOIN_GRACE
 

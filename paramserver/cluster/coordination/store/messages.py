@@ -14,7 +14,7 @@ from paramserver.rpc.wire.registry import RequestMessage, message
 
 
 class Caller(NamedTuple):
-    """The sender of a request: session ID and attachment (connection number in the session)."""
+    """The sender of a request: its session's ID, and the number of its connection in that session."""
 
     session: int
     attachment: int

@@ -17,7 +17,10 @@ class _StoreWatch:
 
 
 class StoreWatches:
-    """Pending watches by path and kind. One that could not be registered fires on reconnect.
+    """The pending watches of a session, by path and kind.
+
+    A watch that could not be registered with the server fires when the client reconnects, so that its
+    owner reads again.
 
     Args:
         arm: Registers a watch with the server.
