@@ -189,7 +189,8 @@ def _match_features(
     for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
             continue
-        if isinstance(vertex.layer, Dense) and vertex.layer.steps is None:
+        # A time-distributed layer is narrower than the input, and so has no row for each feature.
+        if isinstance(layer := unwrap(vertex.layer), Dense) and layer.width == model.inputs:
             # If no feature is shared, a width of -1 matches no tensor, so the layer keeps its random
             # initial weights.
             matches[tensors[0].name] = rows, len(old) if shared else -1

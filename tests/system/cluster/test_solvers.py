@@ -299,6 +299,8 @@ async def test_full_batch_solver_is_validated_at_the_end(tmp_path: Path) -> None
             {"model": {"layers": [{"type": "dropout", "rate": 0.5}, {"units": 10}]}},
             "needs a deterministic loss",
         ),
+        ({"model": {"layers": [{"units": 4}, {"type": "batch_norm"}, {}]}}, "deterministic loss"),
+        ({"model": {"layers": [{"units": 4, "frozen": True}, {}]}}, r"frozen layers \(0\)"),
     ],
 )
 def test_unsupported_solver_settings_are_rejected(changed: dict[str, Any], message: str) -> None:

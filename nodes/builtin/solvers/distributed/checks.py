@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from nodes.builtin.data import Dataset
+from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
 from paramserver.config.spec.table import Hyperparameters
@@ -19,10 +20,16 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
         ConfigurationError: The solver cannot work with this model, or would take no step.
     """
     train, examples = recipe.train, dataset.examples
-    if model.state or model.is_stochastic:
+    if model.uses_batch_statistics or model.is_stochastic:
         raise ConfigurationError(
             "train.solver: needs a deterministic loss, which batch_norm and stochastic layers "
             "such as dropout do not give: remove them, or remove train.solver"
+        )
+    if model.state:
+        frozen = [one.name for one in model.vertices if one.frozen and one.layer.weights]
+        raise ConfigurationError(
+            f"train.solver: does not support frozen layers ({join_first(frozen)}): unfreeze them, "
+            "or remove train.solver"
         )
     full_batch = train.batch_size >= examples
     key, passes = ("epochs", train.epochs) if full_batch else ("local_steps", train.local_steps)

@@ -107,3 +107,12 @@ def test_drop_step_removes_an_inherited_column(base: TrainedModel) -> None:
     content, steps = csv_text(pumps(1, ["west"], ["b"])), [{"type": "drop", "columns": ["heat"]}]
     data = load_text(base.path.with_name("later.csv"), content, base.schema, pipeline=steps)
     assert {"heat", "load"} & {*feature_names(data.schema)} == {"load"}
+
+
+def test_features_of_a_dense_layer_without_bias_are_matched_by_name(base: TrainedModel) -> None:
+    later = dict(reversed(pumps(1, ["west", "south"], ["b", "c"]).items()))
+    with_bias, _, _ = start(base, later)
+    without, _, line = start(base, later, {"layers": [{"units": 5, "bias": False}, {}]})
+    assert "randomly initialized: none" in line
+    weight = without.model.layout[0].span
+    np.testing.assert_array_equal(without.weights[weight], with_bias.weights[weight])
