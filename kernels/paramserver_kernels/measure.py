@@ -133,10 +133,7 @@ def _elementwise(engine: Engine) -> Iterator[Measurement]:
 
 def _losses(engine: Engine) -> Iterator[Measurement]:
     rows, columns = 4096, 10
-    output, targets = (
-        _random_array(engine, (rows, columns), 1),
-        _random_array(engine, (rows, columns), 2),
-    )
+    output, targets = (_random_array(engine, (rows, columns), seed) for seed in (1, 2))
     grad_output, stats = engine.empty((rows, columns)), engine.empty((2,))
     labels = engine.empty((rows,), np.int32)
     engine.upload(labels, np.arange(rows, dtype=np.int32) % columns)
@@ -148,9 +145,8 @@ def _losses(engine: Engine) -> Iterator[Measurement]:
     )
     for loss, target, gigabytes_moved in cases:
         run = partial(loss, engine, output, target, grad_output, stats, work)
-        yield Measurement(
-            "loss", loss.operation.name, gigabytes_moved / _time_per_call(engine, run), "GB/s"
-        )
+        rate = gigabytes_moved / _time_per_call(engine, run)
+        yield Measurement("loss", loss.operation.name, rate, "GB/s")
 
 
 def _optimizers(engine: Engine) -> Iterator[Measurement]:

@@ -3,7 +3,7 @@
 import shutil
 import warnings
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, lru_cache
 from importlib.resources import files
@@ -18,7 +18,6 @@ from paramserver_kernels.device.discovery import enumerate_devices, inline_devic
 from paramserver_kernels.device.error_translation import (
     ErrorTranslator,
     check_events,
-    translate_error,
 )
 from paramserver_kernels.device.memory import DeviceBuffer, DeviceMemory
 from paramserver_kernels.device.target_cpu import cache_name, host_isa_level
@@ -149,10 +148,6 @@ class DeviceContext:
         """Return a context manager that converts pyopencl errors to DeviceError."""
         return ErrorTranslator(self.info, action)
 
-    def translate_error(self, action: str, error: Any) -> DeviceError:
-        """Convert a pyopencl error raised during `action` to a DeviceError."""
-        return translate_error(self.info, action, error)
-
     def build_lock(self, texts: Sequence[str]) -> AbstractContextManager[None]:
         """Return a context manager that lets one process at a time compile these sources."""
         return build_lock(self.info, texts, self._report_build)
@@ -168,18 +163,8 @@ class DeviceContext:
         build = programs.build_cached if self.info.type == "cpu" else programs.build
         # Putting the target CPU in the source makes it part of every cache key.
         title = f"/* {cache_name(self.info.target, host_isa_level())} */\n"
-        full_source = (
-            title
-            + define(
-                {
-                    "LANES": self.lanes,
-                    "LEAKY_RELU_SLOPE": f"{LEAKY_RELU_SLOPE}f",
-                    **shared,
-                    **values,
-                }
-            )
-            + text
-        )
+        constants = {"LANES": str(self.lanes), "LEAKY_RELU_SLOPE": f"{LEAKY_RELU_SLOPE}f"}
+        full_source = title + define({**constants, **shared, **values}) + text
         with self.translate_errors("compile kernels"), warnings.catch_warnings():
             # Build logs contain harmless remarks; real failures raise. Warnings are also disabled
             # with -w: PoCL 3.0 loses a program's kernels if clang warns, which it does for every
@@ -254,24 +239,19 @@ class DeviceContext:
         """True if nothing was enqueued since the last `finish`."""
         return self.last_event is None and not self._copies
 
-    @contextmanager
-    def on_each_queue(self) -> Iterator[Iterator[None]]:
-        """Provide an iterator with which a loop's body runs once on each of the device's queues.
+    def warm_up(self, launch: Callable[[], None]) -> None:
+        """Call `launch` once for each of the device's queues, and wait for it, even in a recording.
 
         PoCL compiles a kernel separately for each queue's device when the kernel is first launched
-        there, so warming up a kernel takes one launch per queue. The iterator waits for the device
-        after each iteration.
+        there, so warming up a kernel takes one launch per queue.
         """
         inline = self.inline
-
-        def rounds() -> Iterator[None]:
-            for queue in {id(inline): inline, id(None): None}.values():
-                self.inline = queue
-                yield
-                self.finish()
-
         try:
-            yield rounds()
+            with self.recording_paused():
+                for queue in (None,) if inline is None else (inline, None):
+                    self.inline = queue
+                    launch()
+                    self.finish()
         finally:
             self.inline = inline
 

@@ -2,8 +2,8 @@
 
 import re
 from collections.abc import Iterable
-from types import TracebackType
-from typing import Any, Literal
+from dataclasses import dataclass
+from typing import Any
 
 import pyopencl as cl
 
@@ -21,27 +21,19 @@ _OUT_OF_MEMORY = (
 )
 
 
+@dataclass(slots=True)
 class ErrorTranslator:
     """A context manager that converts pyopencl errors to DeviceError."""
 
-    __slots__ = ("_action", "_info")
-
-    def __init__(self, info: DeviceInfo, action: str) -> None:
-        self._info = info
-        self._action = action
+    info: DeviceInfo
+    action: str
 
     def __enter__(self) -> None:
         return None
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> Literal[False]:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, cl.Error):
-            raise translate_error(self._info, self._action, error) from error
-        return False
+            raise translate_error(self.info, self.action, error) from error
 
 
 def translate_error(info: DeviceInfo, action: str, error: Any) -> DeviceError:

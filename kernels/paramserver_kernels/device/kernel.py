@@ -31,6 +31,7 @@ import pyopencl as cl
 from pyopencl import enqueue_nd_range_kernel as enqueue
 
 from paramserver_kernels.device.device import DeviceContext, Launch
+from paramserver_kernels.device.error_translation import translate_error
 from paramserver_kernels.errors import KernelError
 
 
@@ -135,19 +136,16 @@ class RecordedLaunches:
         try:
             queue = device.queue_for(self._inline)
             gate = device.gate(queue) if len(launches) > 1 else None
-            if gate is None:
-                for kernel, grid, group, *_ in launches:
-                    device.last_event = enqueue(queue, kernel, grid, group)
-                return
-            wait_for = [gate]
+            wait_for = None if gate is None else [gate]
             try:
                 for kernel, grid, group, *_ in launches:
-                    device.last_event = enqueue(queue, kernel, grid, group, wait_for=wait_for)
-                    wait_for = []
+                    device.last_event = enqueue(queue, kernel, grid, group, None, wait_for)
+                    wait_for = None
             finally:
-                gate.set_status(cl.command_execution_status.COMPLETE)
+                if gate is not None:
+                    gate.set_status(cl.command_execution_status.COMPLETE)
         except cl.Error as error:
-            raise device.translate_error("run a kernel", error) from error
+            raise translate_error(device.info, "run a kernel", error) from error
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from paramserver_kernels.device.discovery import (
@@ -54,11 +54,9 @@ def select_device(
             'or "auto", "all", "cpu", "gpu", "numpy"'
         )
     start_time = time.time()
-    working, failed = _probe_all(matches, lambda info: probe_device(info, on_progress))
+    working, failed = _probe_all(matches, on_progress)
     if matches and not working:  # cached failures may be stale: probe again
-        working, failed = _probe_all(
-            matches, lambda info: probe_device(info, on_progress, start_time)
-        )
+        working, failed = _probe_all(matches, on_progress, start_time)
     if working:
         for info, result in failed:
             on_progress(f"skipping device {info}, which failed its self-test: {result.reason}")
@@ -86,9 +84,7 @@ def select_gpus(
     if selector == "numpy" or not icd_files():
         return []
     check_drivers(on_progress)
-    working, _ = _probe_all(
-        _matching(devices(target), selector), lambda info: probe_device(info, on_progress)
-    )
+    working, _ = _probe_all(_matching(devices(target), selector), on_progress)
     return [info for info, _ in working if info.type == "gpu" and info.kind == working[0][0].kind]
 
 
@@ -111,7 +107,7 @@ def select_all(
         DeviceError: No device works.
     """
     best = select_device("auto", target, on_progress)
-    working, _ = _probe_all(devices(target), lambda info: probe_device(info, on_progress))
+    working, _ = _probe_all(devices(target), on_progress)
     ranked = [replace(info, width=result.width) for info, result in working] or [best]
     if best.type == "gpu":
         platforms = {info.name: info.platform for info in reversed(ranked)}
@@ -147,16 +143,19 @@ Probed = list[tuple[DeviceInfo, ProbeResult]]
 
 
 def _probe_all(
-    candidates: Sequence[DeviceInfo], probe: Callable[[DeviceInfo], ProbeResult]
+    candidates: Sequence[DeviceInfo], on_progress: ProgressCallback, since: float | None = None
 ) -> tuple[Probed, Probed]:
     """Probe the candidates one device type at a time, until a type has a working device.
+
+    `on_progress` and `since` are passed on to `probe_device`.
 
     Returns:
         The working devices of that type, best first, and all devices that failed their probe.
     """
     failed: Probed = []
     for kind in DEVICE_TYPES:
-        results = [(info, probe(info)) for info in candidates if info.type == kind]
+        of_kind = [info for info in candidates if info.type == kind]
+        results = [(info, probe_device(info, on_progress, since)) for info in of_kind]
         failed += [pair for pair in results if not pair[1].ok]
         working = [pair for pair in results if pair[1].ok]
         if working:

@@ -59,10 +59,11 @@ def check_dtype(op_name: str, array: Array, expected: type[np.generic]) -> None:
         raise KernelError(f"{op_name}: expected {np.dtype(expected)}, got {array.dtype}")
 
 
-def check_float32(op_name: str, *arrays: Array) -> None:
-    """Raise KernelError unless all arrays are float32."""
+def check_float32(op_name: str, *arrays: Array | None) -> None:
+    """Raise KernelError unless all arrays are float32. Arguments that are None are skipped."""
     for array in arrays:
-        check_dtype(op_name, array, np.float32)
+        if array is not None:
+            check_dtype(op_name, array, np.float32)
 
 
 def check_shapes(op_name: str, *pairs: tuple[Array, tuple[int, ...]]) -> None:
@@ -92,8 +93,7 @@ def check_matrix(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
     """
     if len(x.shape) != 2 or 0 in x.shape:
         raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
-    check_shapes(op_name, *((other, x.shape) for other in others))
-    check_float32(op_name, x, *others)
+    check_arrays(op_name, *((array, x.shape) for array in (x, *others)))
     return x.shape[0], x.shape[1]
 
 
@@ -113,9 +113,7 @@ def check_matmul(
     if not len(a.shape) == len(b.shape) == len(out.shape) == 2:
         raise KernelError("matmul: expected 2-D arrays")
     bias, y = epilogue.bias, epilogue.y
-    for array in (a, b, out, bias, y, column_sums):
-        if array is not None:
-            check_dtype("matmul", array, np.float32)
+    check_float32("matmul", a, b, out, bias, y, column_sums)
     m, k = a.shape if layout != "tn" else (a.shape[1], a.shape[0])
     inner, n = b.shape if layout != "nt" else (b.shape[1], b.shape[0])
     fits = inner == k and out.shape == (m, n)

@@ -284,6 +284,9 @@ class Engine(Protocol):
             grain: Grain size: the minimum number of items per work-item on a CPU.
             work: Estimated nanoseconds on one CPU core, if a grain takes more than microseconds.
         """
+        if items > 0:
+            refs = [None if array is None else self._ref(array) for array in arrays]
+            self._run(operation, refs, scalars, items, grain, work)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
         """Compile an optimizer that updates this engine's arrays."""
@@ -321,3 +324,9 @@ class Engine(Protocol):
 
     def _convolve(self, kind: ConvolutionPass, call: Convolution[Any]) -> None:
         """Enqueue the forward pass or one backward pass of a convolution with validated arguments."""
+
+    def _run(self, operation: Operation, arrays: Any, scalars: Any, *schedule: Any) -> None:
+        """Enqueue an operation whose arrays have been converted with `_ref`.
+
+        `schedule` holds the arguments `items`, `grain` and `work` of `run`.
+        """

@@ -7,13 +7,12 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
-from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.window import Window
 from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
     LayoutCache,
     Workspace,
+    warm_up,
 )
 
 GROUP_SIZE = 8
@@ -39,8 +38,7 @@ class CpuConvolution(ConvolutionKernels):
         self._x, self._grad_output, self._transposed = (Workspace(device) for _ in range(3))
         with device.build_lock([source("common.cl", "pad.cl", "convolution.cl")]):
             self._build()
-            with device.recording_paused():
-                self._warm_up()
+            warm_up(device, self.forward, self.backward_data, self.backward_filter)
 
     def _build(self) -> None:
         ints = (np.int32,)
@@ -57,16 +55,6 @@ class CpuConvolution(ConvolutionKernels):
         self._kernels = {
             name: Kernel(self._device, program, name, args) for name, args in types.items()
         }
-
-    def _warm_up(self) -> None:
-        """Run every kernel once, since many drivers compile on the first launch."""
-        shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
-        x, w, y = ((self._device.buffer(64), 0) for _ in range(3))
-        call = Convolution(shape, x, w, y, NO_EPILOGUE)
-        self.forward(call)
-        self.backward_data(call._replace(epilogue=Epilogue(derivative=("relu", x))))
-        self.backward_filter(call)
-        self._device.finish()
 
     def _launch(self, name: str, items: int, work: int, *args: Any) -> None:
         """Launch a kernel over `items` items, each of which processes about `work` elements."""

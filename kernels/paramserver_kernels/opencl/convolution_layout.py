@@ -1,11 +1,14 @@
 """The code that all families of convolution kernels share: interface, input layout and workspaces."""
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
+from paramserver_kernels.engine.epilogue import NO_EPILOGUE
+from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
 
 
@@ -107,3 +110,13 @@ class ConvolutionKernels(Protocol):
 
     def backward_filter(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the weight gradient, and the bias gradient if the epilogue has a bias."""
+
+
+def warm_up(device: DeviceContext, *passes: Callable[[Convolution[BufferRef]], None]) -> None:
+    """Run each pass on a convolution of one element, since many drivers compile on the first launch."""
+    shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
+    x, weights, y = ((device.buffer(64), 0) for _ in range(3))
+    with device.recording_paused():
+        for enqueue in passes:
+            enqueue(Convolution(shape, x, weights, y, NO_EPILOGUE))
+        device.finish()

@@ -8,9 +8,8 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
-from paramserver_kernels.engine.epilogue import NO_EPILOGUE
 from paramserver_kernels.engine.window import Window
-from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, Workspace
+from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, Workspace, warm_up
 
 TILE_ROWS_BY_WIDTH = {8: 12, 16: 12, 24: 12, 32: 12, 40: 8, 48: 8, 56: 6, 64: 6}
 """The number of rows in the register tile, for each tile width.
@@ -68,18 +67,7 @@ class NhwcConvolution(ConvolutionKernels):
             self._kernels = {
                 name: Kernel(device, program, name, args) for name, args in types.items()
             }
-            with device.recording_paused():
-                self._warm_up()
-
-    def _warm_up(self) -> None:
-        """Run every kernel once, since many drivers compile on the first launch."""
-        shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
-        x, w, y = ((self._device.buffer(64), 0) for _ in range(3))
-        call = Convolution(shape, x, w, y, NO_EPILOGUE)
-        self.forward(call)
-        self._backward_data_by_rows(call)
-        self.backward_filter(call)
-        self._device.finish()
+            warm_up(device, self.forward, self._backward_data_by_rows, self.backward_filter)
 
     def _launch(self, name: str, items: int, *args: Any) -> None:
         """Launch a kernel with `items` items divided evenly among the work-items."""
@@ -99,12 +87,9 @@ class NhwcConvolution(ConvolutionKernels):
         window = shape.window
         sides = zip(window.size, window.dilation, window.padding, strict=True)
         pad_y, pad_x = ((size - 1) * dilation - pad for size, dilation, pad in sides)
+        full = replace(window, padding=(pad_y, pad_x))
         transposed = ConvolutionShape(
-            shape.batch,
-            shape.filters,
-            shape.output_size,
-            shape.channels,
-            replace(window, padding=(pad_y, pad_x)),
+            shape.batch, shape.filters, shape.output_size, shape.channels, full
         )
         weight_strides = (window.taps, shape.k, 1)
         self._convolve(Convolution(transposed, grad_output, w, out, epilogue), weight_strides)

@@ -1,8 +1,9 @@
 """`OpenCLEngine`: the `Engine` implementation that enqueues OpenCL kernels in order."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -30,28 +31,22 @@ from paramserver_kernels.opencl.optimizer import OptimizerProgram
 from paramserver_kernels.opencl.tuning import TuningResult, prepare, tune
 
 
+@dataclass(eq=False, slots=True)
 class DeviceArray:
     """A contiguous device array: an OpenCL buffer and an element offset into it.
 
     Views share the buffer. An offset is used because OpenCL sub-buffers have alignment constraints.
     """
 
-    __slots__ = ("buffer", "dtype", "offset", "owner", "shape", "size")
+    owner: "OpenCLEngine"
+    buffer: Any
+    offset: int
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    size: int = field(init=False)
 
-    def __init__(
-        self,
-        owner: "OpenCLEngine",
-        buffer: Any,
-        offset: int,
-        shape: tuple[int, ...],
-        dtype: np.dtype[Any],
-    ) -> None:
-        self.owner = owner
-        self.buffer = buffer
-        self.offset = offset
-        self.shape = shape
-        self.dtype = dtype
-        self.size = math.prod(shape)
+    def __post_init__(self) -> None:
+        self.size = math.prod(self.shape)
 
     def view(self, offset: int, shape: tuple[int, ...]) -> "DeviceArray":
         """Return a contiguous view that starts `offset` elements in and shares the memory."""
@@ -150,19 +145,8 @@ class OpenCLEngine(Engine):
     def _convolve(self, kind: ConvolutionPass, call: Convolution[BufferRef]) -> None:
         self._convolutions.enqueue(kind, call)
 
-    def run(
-        self,
-        operation: Operation,
-        arrays: Sequence[Array | None],
-        scalars: Sequence[float] = (),
-        *,
-        items: int,
-        grain: int = 1,
-        work: float | None = None,
-    ) -> None:
-        """Enqueue an operation's kernel; see `Engine.run`."""
-        refs = [(None, 0) if array is None else self._ref(array) for array in arrays]
-        self._operations.run(operation, refs, scalars, items, grain, work)
+    def _run(self, operation: Operation, arrays: Any, scalars: Any, *schedule: Any) -> None:
+        self._operations.run(operation, arrays, scalars, *schedule)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
         """Compile an optimizer that updates this engine's arrays."""

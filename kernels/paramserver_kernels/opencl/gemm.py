@@ -78,9 +78,7 @@ class Gemm:
         a, b, out = ((device.buffer(4), 0) for _ in range(3))
         for buffer, _ in (a, b):
             device.copy_in(buffer, 0, np.ones(1, np.float32))
-        with device.on_each_queue() as rounds:
-            for _ in rounds:
-                self(a, b, out, layout=layout, m=1, n=1, k=1)
+        device.warm_up(lambda: self(a, b, out, layout=layout, m=1, n=1, k=1))
 
     def __call__(
         self,

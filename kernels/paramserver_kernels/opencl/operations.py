@@ -25,32 +25,28 @@ class Operations:
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._cpu = device.info.type == "cpu"
+        # The work-group size is 1 on CPUs, because PoCL recompiles a kernel for every size.
+        self._group = (1,) if self._cpu else None
         self._programs: dict[str, object] = {}
         self._kernels: dict[str, Kernel] = {}
 
     def run(
         self,
         operation: Operation,
-        arrays: Sequence[BufferRef],
+        arrays: Sequence[BufferRef | None],
         scalars: Sequence[float],
         items: int,
         grain: int,
         work: float | None,
     ) -> None:
         """Enqueue an operation's kernel. The arguments are as in `Engine.run`."""
-        if items <= 0:
-            return
         kernel = self._kernels.get(operation.name) or self._prepare(operation)
-        per_thread = max(
-            grain, -(-items // (WORK_ITEMS_PER_UNIT * self._device.info.compute_units))
-        )
-        if not self._cpu:
-            per_thread = 1
-        refs = (part for at in arrays for part in at)
-        # Work-group size 1 on CPUs: PoCL recompiles a kernel for every work-group size.
-        group = (1,) if self._cpu else None
+        work_items = WORK_ITEMS_PER_UNIT * self._device.info.compute_units
+        per_thread = max(grain, -(-items // work_items)) if self._cpu else 1
+        refs = (part for at in arrays for part in at or (None, 0))
         work = GRAIN_NS * items / grain if work is None else work
-        kernel((-(-items // per_thread),), group, *refs, *scalars, items, per_thread, work=work)
+        grid = (-(-items // per_thread),)
+        kernel(grid, self._group, *refs, *scalars, items, per_thread, work=work)
 
     def _prepare(self, operation: Operation) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
@@ -65,10 +61,7 @@ class Operations:
             kernel = Kernel(device, program, operation.name, types)
             dummies = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
             scalars = [1 for _ in operation.scalars]
-            with device.recording_paused(), device.on_each_queue() as rounds:
-                for _ in rounds:
-                    group = (1,) if self._cpu else None
-                    kernel((1,), group, *dummies, *scalars, 0, 1, work=0.0)
+            device.warm_up(lambda: kernel((1,), self._group, *dummies, *scalars, 0, 1, work=0.0))
         self._kernels[operation.name] = kernel
         return kernel
 

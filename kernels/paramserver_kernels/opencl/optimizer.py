@@ -71,12 +71,9 @@ class OptimizerProgram:
 
     def _warm_up(self) -> None:
         """Run the kernel once, since many drivers compile on the first launch."""
-        weights, gradient, first, second = (self._device.buffer(4) for _ in range(4))
+        weights, gradient, *state = ((self._device.buffer(4), 0) for _ in range(2 + self._states))
         constants = Coefficients(*(np.float32(1),) * len(Coefficients._fields))
-        state = [(first, 0), (second, 0)][: self._states]
-        with self._device.on_each_queue() as rounds:
-            for _ in rounds:
-                self.enqueue((weights, 0), (weights, 0), (gradient, 0), state, 1, constants)
+        self._device.warm_up(lambda: self.enqueue(weights, weights, gradient, state, 1, constants))
 
     def enqueue(
         self,

@@ -178,33 +178,25 @@ def _search_class(
     tilings = {
         gemm.tiling_for(c, shape.layout, shape.m, shape.n, shape.k): c for c in (*candidates, None)
     }
-    replays = [
-        (config, _record(device, gemm, shape, arrays, config)) for config in tilings.values()
-    ]
-    single = min(_time_per_call(device, replay, 1) for _, replay in replays)
+    replays = {config: _record(device, gemm, shape, arrays, config) for config in tilings.values()}
+    single = min(_time_per_call(device, replay, 1) for replay in replays.values())
     count = max(1, round(ROUND_DURATION / single))
-    times: dict[TuningConfig | None, list[float]] = {config: [] for config in tilings.values()}
+    times: dict[TuningConfig | None, list[float]] = {config: [] for config in replays}
     for _ in range(ROUNDS):
-        for config, replay in replays:
+        for config, replay in replays.items():
             times[config].append(_time_per_call(device, replay, count))
             if time.monotonic() > deadline:
                 return None
-    best = min(times, key=lambda config: min(times[config]))
-    if best is None:
-        return TuningResult(shape, None, 1.0)
-    # The winner may have benefited from noise, so time it against the cost model again.
-    pair = [replay for config, replay in replays if config in (best, None)]
-    finalists = [config for config, _ in replays if config in (best, None)]
-    retimed: dict[TuningConfig | None, list[float]] = {config: [] for config in finalists}
-    for _ in range(2 * ROUNDS + 1):
-        for config, replay in zip(finalists, pair, strict=True):
-            retimed[config].append(_time_per_call(device, replay, count))
-    speedup = statistics.median(retimed[None]) / statistics.median(retimed[best])
-    return (
-        TuningResult(shape, best, speedup)
-        if speedup >= MIN_SPEEDUP
-        else TuningResult(shape, None, 1.0)
-    )
+    if (best := min(times, key=lambda config: min(times[config]))) is not None:
+        # The winner may have benefited from noise, so time it against the cost model again.
+        times = {config: [] for config in replays if config in (best, None)}
+        for _ in range(2 * ROUNDS + 1):
+            for config, seconds in times.items():
+                seconds.append(_time_per_call(device, replays[config], count))
+        speedup = statistics.median(times[None]) / statistics.median(times[best])
+        if speedup >= MIN_SPEEDUP:
+            return TuningResult(shape, best, speedup)
+    return TuningResult(shape, None, 1.0)
 
 
 def _record(

@@ -7,11 +7,12 @@ unmasked position, or with `causal` only to those up to its own. A fully masked 
 """
 
 import math
+from typing import Any
 
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -96,9 +97,8 @@ def _check(
     batch, steps, features = out.shape
     if heads < 1 or features % heads:
         raise KernelError(f"{op_name}: {features} features are not divisible by {heads} heads")
-    check_shapes(op_name, (qkv, (batch, steps, 3 * features)))
-    check_shapes(op_name, (saved, (attention_saved_size(batch, steps, heads),)))
-    check_float32(op_name, qkv, out, saved)
+    check_arrays(op_name, (qkv, (batch, steps, 3 * features)), (out, out.shape))
+    check_arrays(op_name, (saved, (attention_saved_size(batch, steps, heads),)))
     check_arrays(op_name, (mask, (batch, steps)))
     width = features // heads
     scalars = (steps, heads, width, int(causal), int(mask is not None), 1 / math.sqrt(width))
@@ -126,18 +126,10 @@ def _scores(
 
 
 def attention_reference(
-    qkv: np.ndarray,
-    mask: np.ndarray | None,
-    out: np.ndarray,
-    saved: np.ndarray,
-    steps: int,
-    heads: int,
-    width: int,
-    causal: int,
-    masked: int,
-    scale: float,
+    qkv: np.ndarray, mask: np.ndarray | None, out: np.ndarray, saved: np.ndarray, *scalars: Any
 ) -> None:
     """Compute attention, materializing the full score matrix."""
+    _steps, heads, _width, causal, _masked, scale = scalars
     q, k, v = _split_heads(qkv, heads, 3)
     scores = _scores(q, k, mask, causal, scale)
     row_max = np.maximum(scores.max(axis=3, keepdims=True), np.finfo(scores.dtype).min)
@@ -157,14 +149,10 @@ def attention_gradient_reference(
     out: np.ndarray,
     saved: np.ndarray,
     grad_qkv: np.ndarray,
-    steps: int,
-    heads: int,
-    width: int,
-    causal: int,
-    masked: int,
-    scale: float,
+    *scalars: Any,
 ) -> None:
     """Compute the attention gradient, materializing the full probability matrix."""
+    _steps, heads, _width, causal, _masked, scale = scalars
     q, k, v = _split_heads(qkv, heads, 3)
     grad_q, grad_k, grad_v = _split_heads(grad_qkv, heads, 3)
     (grad_out,), (output,) = _split_heads(grad_output, heads, 1), _split_heads(out, heads, 1)

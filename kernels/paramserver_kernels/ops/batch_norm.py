@@ -10,11 +10,12 @@ zeros and ones. Training never writes them directly: `running_stats_update` comp
 """
 
 import math
+from functools import partial
 
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -54,22 +55,16 @@ def batch_norm(
     batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
     check_arrays(op_name, (bias, (channels,)), (out, x.shape))
     planes, count, geometry = batch * channels, batch * size, (channels, size)
-    grain, column_grain = max(1, GRAIN // size), max(16, GRAIN // batch)
+    per_plane = partial(engine.run, items=planes, grain=max(1, GRAIN // size))
+    per_channel = partial(engine.run, items=channels, grain=max(16, GRAIN // batch))
     if size == 1:
-        engine.run(
-            COLUMN_MOMENTS, (x, moments), (batch, epsilon), items=channels, grain=column_grain
-        )
+        per_channel(COLUMN_MOMENTS, (x, moments), (batch, epsilon))
     else:
-        engine.run(PLANE_SUMS, (x, workspace), (size,), items=planes, grain=grain)
-        engine.run(
-            CHANNEL_MEANS, (workspace, moments), (batch, count), items=channels, grain=column_grain
-        )
-        engine.run(PLANE_SQUARES, (x, moments, workspace), geometry, items=planes, grain=grain)
-        scalars = (batch, count, epsilon)
-        engine.run(
-            CHANNEL_DEVIATIONS, (workspace, moments), scalars, items=channels, grain=column_grain
-        )
-    _normalize(engine, x, gain, bias, moments, out, geometry)
+        per_plane(PLANE_SUMS, (x, workspace), (size,))
+        per_channel(CHANNEL_MEANS, (workspace, moments), (batch, count))
+        per_plane(PLANE_SQUARES, (x, moments, workspace), geometry)
+        per_channel(CHANNEL_DEVIATIONS, (workspace, moments), (batch, count, epsilon))
+    engine.run(BATCH_NORMALIZE, (x, gain, bias, moments, out), geometry, items=x.size, grain=GRAIN)
 
 
 def running_stats_update(
@@ -101,10 +96,9 @@ def running_stats_update(
     op_name = "running_stats_update"
     examples, channels, *extent = shape
     count = examples * math.prod(extent)
-    check_shapes(op_name, *((array, (2, channels)) for array in (running, moments, out)))
-    check_float32(op_name, running, moments, out)
-    scalars = (momentum * examples, count / max(count - 1, 1), epsilon)
     arrays = (running, moments, out)
+    check_arrays(op_name, *((array, (2, channels)) for array in arrays))
+    scalars = (momentum * examples, count / max(count - 1, 1), epsilon)
     engine.run(RUNNING_STATS_UPDATE, arrays, scalars, items=channels, grain=GRAIN)
 
 
@@ -135,7 +129,8 @@ def batch_norm_inference(
     _, channels, size = _check_planes(op_name, x, gain, moments, None)
     check_arrays(op_name, (bias, (channels,)), (running, (2, channels)), (out, x.shape))
     engine.run(RUNNING_MOMENTS, (running, moments), (epsilon,), items=channels, grain=GRAIN)
-    _normalize(engine, x, gain, bias, moments, out, (channels, size))
+    arrays = (x, gain, bias, moments, out)
+    engine.run(BATCH_NORMALIZE, arrays, (channels, size), items=x.size, grain=GRAIN)
 
 
 def batch_norm_gradient(
@@ -181,19 +176,6 @@ def batch_norm_gradient(
     engine.run(BATCH_NORMALIZE_GRADIENT, backward_arrays, scalars, items=x.size, grain=GRAIN)
 
 
-def _normalize(
-    engine: Engine,
-    x: Array,
-    gain: Array,
-    bias: Array,
-    moments: Array,
-    out: Array,
-    geometry: tuple[int, int],
-) -> None:
-    arrays = (x, gain, bias, moments, out)
-    engine.run(BATCH_NORMALIZE, arrays, geometry, items=x.size, grain=GRAIN)
-
-
 def _check_planes(
     op_name: str, x: Array, gain: Array, moments: Array, workspace: Array | None
 ) -> tuple[int, int, int]:
@@ -201,8 +183,7 @@ def _check_planes(
     if len(x.shape) not in (2, 4) or 0 in x.shape:
         raise KernelError(f"{op_name}: expected shape [B,C] or [B,C,H,W], got {list(x.shape)}")
     batch, channels, *extent = x.shape
-    check_shapes(op_name, (gain, (channels,)), (moments, (2, channels)))
-    check_float32(op_name, x, gain, moments)
+    check_arrays(op_name, (x, x.shape), (gain, (channels,)), (moments, (2, channels)))
     if workspace is not None and math.prod(extent) > 1:
         check_arrays(f"{op_name}'s workspace", (workspace, (2, batch, channels)))
     return batch, channels, math.prod(extent)

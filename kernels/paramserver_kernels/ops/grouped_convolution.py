@@ -103,56 +103,46 @@ def _taps(geometry: tuple[int, ...]) -> Iterator[tuple[Any, Any, Any]]:
         yield (..., *tap), (..., *inputs), (..., *results)
 
 
-def _by_group(array: np.ndarray, groups: int, axis: int) -> np.ndarray:
-    return array.reshape(*array.shape[:axis], groups, -1, *array.shape[axis + 1 :])
+def _by_group(
+    x: np.ndarray, weights: np.ndarray, y: np.ndarray, geometry: tuple[int, ...]
+) -> list[np.ndarray]:
+    """Return views of a convolution's input, weights and output that have an axis for the groups."""
+    return [
+        array.reshape(*array.shape[:axis], geometry[1], -1, *array.shape[axis + 1 :])
+        for array, axis in ((x, 1), (weights, 0), (y, 1))
+    ]
 
 
-def forward_reference(
+def grouped_convolve_reference(
     x: np.ndarray, weights: np.ndarray, bias: np.ndarray, out: np.ndarray, *geometry: int
 ) -> None:
     """Compute the convolution by adding the contribution of one kernel position at a time."""
-    groups = geometry[1]
     out[...] = bias[:, None, None]
-    x, weights, out = (
-        _by_group(x, groups, 1),
-        _by_group(weights, groups, 0),
-        _by_group(out, groups, 1),
-    )
+    x, weights, out = _by_group(x, weights, out, geometry)
     for tap, inputs, outputs in _taps(geometry):
         out[outputs] += np.einsum("bgcyx,gfc->bgfyx", x[inputs], weights[tap])
 
 
-def backward_data_reference(
+def grouped_convolve_backward_data_reference(
     grad_output: np.ndarray, weights: np.ndarray, out: np.ndarray, *geometry: int
 ) -> None:
     """Compute the input gradient by adding the contribution of one kernel position at a time."""
-    groups = geometry[1]
     out[...] = 0
-    grad, weights = _by_group(grad_output, groups, 1), _by_group(weights, groups, 0)
-    out = _by_group(out, groups, 1)
+    out, weights, grad = _by_group(out, weights, grad_output, geometry)
     for tap, inputs, outputs in _taps(geometry):
         out[inputs] += np.einsum("bgfyx,gfc->bgcyx", grad[outputs], weights[tap])
 
 
-def backward_filter_reference(
+def grouped_convolve_backward_filter_reference(
     x: np.ndarray, grad_output: np.ndarray, out: np.ndarray, *geometry: int
 ) -> None:
     """Compute the weight gradient, one kernel position at a time."""
-    groups = geometry[1]
-    x, grad, out = (
-        _by_group(x, groups, 1),
-        _by_group(grad_output, groups, 1),
-        _by_group(out, groups, 0),
-    )
+    x, out, grad = _by_group(x, out, grad_output, geometry)
     for tap, inputs, outputs in _taps(geometry):
         out[tap] = np.einsum("bgfyx,bgcyx->gfc", grad[outputs], x[inputs])
 
 
 _SOURCE, _GEOMETRY = "grouped_convolution.cl", (np.int32,) * 16
-FORWARD = Operation("grouped_convolve", _SOURCE, 4, _GEOMETRY, forward_reference)
-BACKWARD_DATA = Operation(
-    "grouped_convolve_backward_data", _SOURCE, 3, _GEOMETRY, backward_data_reference
-)
-BACKWARD_FILTER = Operation(
-    "grouped_convolve_backward_filter", _SOURCE, 3, _GEOMETRY, backward_filter_reference
-)
+FORWARD = Operation.of(grouped_convolve_reference, _SOURCE, *_GEOMETRY)
+BACKWARD_DATA = Operation.of(grouped_convolve_backward_data_reference, _SOURCE, *_GEOMETRY)
+BACKWARD_FILTER = Operation.of(grouped_convolve_backward_filter_reference, _SOURCE, *_GEOMETRY)

@@ -107,9 +107,8 @@ def lstm(
     arrays = (gates, recurrent, mask, cells, previous, hidden, out)
     options = (int(mask is not None), *activations.scalars)
     if _runs_whole_sequences(engine, units):
-        _run_sequences(
-            engine, LSTM_SEQUENCE, (weights.weight_hh, *arrays), (batch, steps, units), options
-        )
+        scalars = (units, batch, steps, *options)
+        _run_sequences(engine, LSTM_SEQUENCE, (weights.weight_hh, *arrays), scalars)
         return
     for step in range(steps):
         if step:
@@ -159,9 +158,8 @@ def lstm_gradient(
     arrays = (grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates)
     options = (int(mask is not None), *activations.scalars)
     if _runs_whole_sequences(engine, units):
-        _run_sequences(
-            engine, LSTM_SEQUENCE_GRADIENT, (transposed, *arrays), (batch, steps, units), options
-        )
+        scalars = (units, batch, steps, *options)
+        _run_sequences(engine, LSTM_SEQUENCE_GRADIENT, (transposed, *arrays), scalars)
     else:
         for step in reversed(range(steps)):
             scalars = (units, steps, step, *options)
@@ -188,18 +186,12 @@ def _runs_whole_sequences(engine: Engine, units: int) -> bool:
 
 
 def _run_sequences(
-    engine: Engine,
-    operation: Operation,
-    arrays: tuple[Array | None, ...],
-    shape: tuple[int, int, int],
-    options: tuple[float, ...],
+    engine: Engine, operation: Operation, arrays: tuple[Array | None, ...], scalars: tuple[Any, ...]
 ) -> None:
-    """Enqueue a kernel that computes all time steps. `shape` is (batch, steps, units)."""
-    batch, steps, units = shape
+    """Enqueue a kernel that computes all time steps."""
+    units, batch, steps, *_ = scalars
     work = batch * steps * 4 * units * units / FMAS_PER_NS
-    engine.run(
-        operation, arrays, (units, batch, steps, *options), items=-(-batch // ITEM_ROWS), work=work
-    )
+    engine.run(operation, arrays, scalars, items=-(-batch // ITEM_ROWS), work=work)
 
 
 def _check(
@@ -247,14 +239,10 @@ def lstm_step_reference(
     previous: np.ndarray,
     hidden: np.ndarray,
     out: np.ndarray,
-    units: int,
-    steps: int,
-    step: int,
-    masked: int,
-    activation: int,
-    slope: float,
+    *scalars: Any,
 ) -> None:
     """Apply the gate activations of one time step and update the cell and hidden state."""
+    _units, steps, step, _masked, activation, slope = scalars
     sums, state, old = (_split_steps(array, steps) for array in (gates, cells, previous))
     if step:
         sums[:, step] += recurrent
@@ -281,14 +269,10 @@ def lstm_step_gradient_reference(
     grad_skip: np.ndarray,
     grad_cell: np.ndarray,
     grad_gates: np.ndarray,
-    units: int,
-    steps: int,
-    step: int,
-    masked: int,
-    activation: int,
-    slope: float,
+    *scalars: Any,
 ) -> None:
     """Compute the gradients of one time step's gate preactivations and of the previous cell state."""
+    _units, steps, step, _masked, activation, slope = scalars
     sums, states = _split_steps(gates, steps), _split_steps(cells, steps)
     if step == steps - 1:
         grad_hidden[...] = grad_skip[...] = grad_cell[...] = 0

@@ -7,7 +7,7 @@ rescaling. So neither the optimizer nor the shards need to know about the constr
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -39,8 +39,7 @@ def max_norm_gradient(
 def _check(op_name: str, weights: Array, out: Array, limit: float) -> tuple[int, int]:
     if len(weights.shape) != 2 or not limit > 0:
         raise KernelError(f"{op_name}: expected a matrix and a positive limit")
-    check_shapes(op_name, (out, weights.shape))
-    check_float32(op_name, weights, out)
+    check_arrays(op_name, (weights, weights.shape), (out, weights.shape))
     return weights.shape[0], weights.shape[1]
 
 

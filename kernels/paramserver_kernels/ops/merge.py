@@ -12,7 +12,6 @@ from paramserver_kernels.engine.checks import (
     check_float32,
     check_matrix,
     check_same_size,
-    check_shapes,
 )
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
@@ -105,12 +104,8 @@ def copy_columns(engine: Engine, source: Array, out: Array, offset: int) -> None
     columns, widest = min(source_width, out_width), max(source_width, out_width)
     if not 0 <= offset <= widest - columns:
         raise KernelError(f"{op_name}: {columns} columns at offset {offset} exceed width {widest}")
-    extents = (
-        (source_width, offset, out_width, 0)
-        if source_width > out_width
-        else (source_width, 0, out_width, offset)
-    )
-    scalars = (columns, *extents)
+    source_offset, out_offset = (offset, 0) if source_width > out_width else (0, offset)
+    scalars = (columns, source_width, source_offset, out_width, out_offset)
     engine.run(COPY_COLUMNS, (source, out), scalars, items=rows * columns, grain=GRAIN)
 
 
@@ -119,8 +114,7 @@ def transpose(engine: Engine, x: Array, out: Array) -> None:
     if len(x.shape) != 3:
         raise KernelError(f"transpose: expected shape [B,R,C], got {list(x.shape)}")
     batch, rows, columns = x.shape
-    check_shapes("transpose", (out, (batch, columns, rows)))
-    check_float32("transpose", x, out)
+    check_arrays("transpose", (x, x.shape), (out, (batch, columns, rows)))
     engine.run(TRANSPOSE, (x, out), (rows, columns), items=x.size, grain=GRAIN)
 
 

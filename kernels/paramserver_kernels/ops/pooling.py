@@ -4,14 +4,14 @@ Sources: LeCun et al. 1998, "Gradient-based learning applied to document recogni
 "Network in network" (global pooling, whose window is as large as the input).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Literal
 
 import numpy as np
 
 from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_activation
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_same_size, check_shapes
+from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.window import Pair, Window
@@ -33,13 +33,8 @@ def pool(
         window: No dilation, and padding of at most half its size.
         extra: Further padding at the bottom and on the right, as `Window.same` returns it.
     """
-    engine.run(
-        {"max": MAX_POOL, "mean": MEAN_POOL}[kind],
-        (x, out),
-        _geometry(x, out, window, extra),
-        items=x.shape[0] * x.shape[1],
-        grain=_grain(x),
-    )
+    operation = {"max": MAX_POOL, "mean": MEAN_POOL}[kind]
+    _run(engine, operation, (x, out), _geometry(x, out, window, extra), x)
 
 
 def pool_gradient(
@@ -66,13 +61,9 @@ def pool_gradient(
         derivative: The activation that produced `x`; its derivative is fused into the result.
     """
     check_shapes("pool_gradient", (out, x.shape))
-    engine.run(
-        {"max": MAX_POOL_GRADIENT, "mean": MEAN_POOL_GRADIENT}[kind],
-        (grad_output, x, out),
-        (*_geometry(x, grad_output, window, extra), get_activation(derivative).code),
-        items=x.shape[0] * x.shape[1],
-        grain=_grain(x),
-    )
+    operation = {"max": MAX_POOL_GRADIENT, "mean": MEAN_POOL_GRADIENT}[kind]
+    scalars = (*_geometry(x, grad_output, window, extra), get_activation(derivative).code)
+    _run(engine, operation, (grad_output, x, out), scalars, x)
 
 
 def _geometry(x: Array, pooled: Array, window: Window, extra: Pair) -> tuple[int, ...]:
@@ -88,14 +79,17 @@ def _geometry(x: Array, pooled: Array, window: Window, extra: Pair) -> tuple[int
     h, w = x.shape[2:]
     output_size = window.output_size((h + extra[0], w + extra[1]))
     check_shapes("pooling", (pooled, (*x.shape[:2], *output_size)))
-    for array in (x, pooled):
-        check_same_size("pooling", array)
+    check_float32("pooling", x, pooled)
     return (h, w, *output_size, *window.size, *window.stride, *window.padding)
 
 
-def _grain(x: Array) -> int:
-    """Return the minimum number of feature maps per work-item on a CPU."""
-    return max(1, 4096 // max(1, x.shape[2] * x.shape[3]))
+def _run(
+    engine: Engine, operation: Operation, arrays: Sequence[Array], scalars: Sequence[int], x: Array
+) -> None:
+    """Enqueue a pooling kernel, with one item for each feature map of the input `x`."""
+    batch, channels, height, width = x.shape
+    grain = max(1, 4096 // max(1, height * width))
+    engine.run(operation, arrays, scalars, items=batch * channels, grain=grain)
 
 
 def _windows(geometry: tuple[int, ...]) -> Iterator[tuple[int, int, slice, slice]]:

@@ -25,7 +25,7 @@ from paramserver_kernels.engine.cell import (
     gate,
     gate_gradient,
 )
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_arrays, check_shapes
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
@@ -95,13 +95,12 @@ class _Sequence:
         (batch, steps, inputs), units = x_shape, out_shape[2]
         if tuple(one.shape for one in weights) != (expected := cell.weight_shapes(inputs, units)):
             raise KernelError(f"recurrent: expected weights of the shapes {expected}")
-        check_shapes(
+        check_arrays(
             "recurrent",
             (saved, (cell.saved_size(batch, steps, inputs, units),)),
             (workspace, (recurrent_workspace_size(batch, steps, units),)),
-            *([(mask, (batch, steps))] if mask is not None else []),
+            (mask, (batch, steps)),
         )
-        check_float32("recurrent", saved, workspace, *([mask] if mask is not None else []))
         self.batch, self.steps, self.units = batch, steps, units
         self._engine, self._cell, self._mask = engine, cell, mask
         rows, parts = batch * steps, []
@@ -125,14 +124,8 @@ class _Sequence:
     def run(self, operation: Operation, step: int, *arrays: Array) -> None:
         """Enqueue one of the kernels in recurrent.cl."""
         cell, masked = self._cell, int(self._mask is not None)
-        scalars = (
-            self.units,
-            self.steps,
-            step,
-            masked,
-            *cell.activations.scalars,
-            cell.reset_after,
-        )
+        options = (masked, *cell.activations.scalars, cell.reset_after)
+        scalars = (self.units, self.steps, step, *options)
         items = self.batch * self.units
         self._engine.run(operation, (*arrays, self._mask), scalars, items=items, grain=GRAIN)
 

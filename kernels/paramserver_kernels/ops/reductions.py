@@ -12,10 +12,10 @@ import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import (
+    check_arrays,
     check_dtype,
     check_matrix,
     check_same_size,
-    check_shapes,
 )
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import Operation
@@ -31,8 +31,7 @@ It must equal CHUNK in reductions.cl.
 def column_sum(engine: Engine, a: Array, out: Array) -> None:
     """Sum the rows of a[M,N] sequentially into out[N]."""
     rows, columns = check_matrix("column_sum", a)
-    check_shapes("column_sum", (out, (columns,)))
-    check_dtype("column_sum", out, np.float32)
+    check_arrays("column_sum", (out, (columns,)))
     engine.run(COLUMN_SUM, (a, out), (rows,), items=columns, grain=max(16, 4096 // rows))
 
 

@@ -264,10 +264,8 @@ def _mean_factors(indptr: np.ndarray, like: np.ndarray) -> np.ndarray:
 
 def _sum_by_example(indptr: np.ndarray, summands: np.ndarray) -> np.ndarray:
     """Sum the rows of `summands` [entries, D] that belong to each example, and return [B,D]."""
-    sums, filled = (
-        np.zeros((len(indptr) - 1, summands.shape[1]), summands.dtype),
-        np.diff(indptr) > 0,
-    )
+    sums = np.zeros((len(indptr) - 1, summands.shape[1]), summands.dtype)
+    filled = np.diff(indptr) > 0
     sums[filled] = np.add.reduceat(summands, indptr[:-1][filled])
     return sums
 

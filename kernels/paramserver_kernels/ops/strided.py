@@ -15,7 +15,7 @@ import numpy as np
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_float32
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation, Scalar
+from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -130,9 +130,5 @@ def strided_copy_reference(x: np.ndarray, out: np.ndarray, *scalars: int) -> Non
     view(out, scalars[1], sizes, *targets)[...] = values
 
 
-_SCALARS: tuple[Scalar, ...] = (
-    np.uint64,
-    np.uint64,
-    *(np.int32,) * (3 * COPIED_AXES + 2 * SUMMED_AXES),
-)
-STRIDED_COPY = Operation.of(strided_copy_reference, "strided.cl", *_SCALARS)
+_AXES = (np.int32,) * (3 * COPIED_AXES + 2 * SUMMED_AXES)  # their sizes and strides
+STRIDED_COPY = Operation.of(strided_copy_reference, "strided.cl", np.uint64, np.uint64, *_AXES)

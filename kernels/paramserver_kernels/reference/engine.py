@@ -1,6 +1,6 @@
 """`NumpyEngine`: the `Engine` implementation that runs the NumPy references."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -185,20 +185,8 @@ class NumpyEngine(Engine):
             bias = epilogue.bias
             run(matmul_conv.convolve_backward_filter, x, y, weights, shape.window, grad_bias=bias)
 
-    def run(
-        self,
-        operation: Operation,
-        arrays: Sequence[Array | None],
-        scalars: Sequence[float] = (),
-        *,
-        items: int,
-        grain: int = 1,
-        work: float | None = None,
-    ) -> None:
-        """Call an operation's reference; see `Engine.run`."""
-        if items:
-            data = [None if array is None else self._ref(array) for array in arrays]
-            self._dispatch(operation.reference, *data, *scalars)
+    def _run(self, operation: Operation, arrays: Any, scalars: Any, *schedule: Any) -> None:
+        self._dispatch(operation.reference, *arrays, *scalars)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
         """Return the reference optimizer, adapted to this engine's arrays."""
@@ -206,10 +194,8 @@ class NumpyEngine(Engine):
 
         def enqueue(arrays: list[Array], *scalars: Any) -> None:
             self.check_not_recording()
-            (old, new, grad, *state), (scale, rate, step, momentum) = (
-                map(self._ref, arrays),
-                scalars,
-            )
+            old, new, grad, *state = map(self._ref, arrays)
+            scale, rate, step, momentum = scalars
             update = Update(old, new, tuple(state), grad, scale, rate, step, momentum=momentum)
             reference.apply(update)
 
