@@ -54,7 +54,6 @@ from paramserver.rpc.tcp.shared_memory import (
     SEGMENT_SIZE,
     SHM_REF_SIZE,
     ShmReader,
-    ShmRef,
     ShmWriter,
 )
 from paramserver.rpc.tcp.sockets import is_unix, unix_socket
@@ -298,7 +297,7 @@ class Connection(FrameStream):
         if header.flags & _SHARED_BODY:
             if header.body != SHM_REF_SIZE:
                 raise BadMessage(f"invalid shared memory reference: {header}")
-            return ShmRef()
+            return UnpooledBody(memoryview(bytearray(SHM_REF_SIZE)))
         if header.flags & _REPLY:
             return self._pending.choose_sink(header, self.remote.name)
         if self._quota is None or header.request == 0:
@@ -487,11 +486,8 @@ class Connection(FrameStream):
             self._sender.shm_writer = None
 
     def _connection_error(self, when: str = "before the reply") -> ConnectionLost | Unreachable:
-        reason = (
-            f": {self._close_reason}"
-            if self._close_reason is not None and str(self._close_reason)
-            else ""
-        )
+        cause = str(self._close_reason or "")
+        reason = f": {cause}" if cause else ""
         return (Unreachable if self._requests_unread else ConnectionLost)(
             f"the connection to {self.remote.name or 'the peer'} at {self.address} ended "
             f"{when}{reason}"

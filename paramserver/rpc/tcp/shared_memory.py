@@ -125,16 +125,6 @@ class ShmWriter:
             ShmWriter.total_allocated -= self._allocated
 
 
-class ShmRef:
-    """A sink for a shared memory reference (offset and length), which replaces a frame's body."""
-
-    def __init__(self) -> None:
-        self.views: Sequence[memoryview] = [memoryview(bytearray(SHM_REF_SIZE))]
-
-    def release(self) -> None:
-        """Do nothing: these bytes do not count against a budget."""
-
-
 class SharedBody(RequestBody):
     """A body in the sender's shared memory; freed on `release` or garbage collection."""
 

@@ -87,15 +87,8 @@ def _check_lengths(data: bytes | memoryview, size: int) -> None:
     msgpack allocates a list when it reads its length. A thousand nested lists with inflated lengths
     would allocate gigabytes before the truncation is noticed.
     """
-    walker = msgpack.Unpacker(
-        max_buffer_size=size,
-        read_size=size,
-        max_str_len=size,
-        max_bin_len=size,
-        max_array_len=size,
-        max_map_len=size,
-        max_ext_len=0,
-    )
+    # The unpacker derives its limits on all other lengths from max_buffer_size.
+    walker = msgpack.Unpacker(max_buffer_size=size, read_size=size, max_ext_len=0)
     walker.feed(data)
     walker.skip()
 

@@ -74,67 +74,8 @@ def _derive(
     return hmac.new(secret, transcript, hashlib.sha256).digest()
 
 
-class ClientHandshake:
-    """The client's state machine.
-
-    Over TLS, set ``binding`` before the first message. Once ``done`` is True, ``remote`` and the
-    negotiated ``idle_timeout`` are set.
-    """
-
-    def __init__(
-        self, me: Identity, secret: bytes, idle_timeout: float, nonce: bytes | None = None
-    ) -> None:
-        self.me = me
-        self._secret = secret
-        self.idle_timeout = idle_timeout
-        self.hello = Hello(
-            cluster=me.cluster,
-            name=me.name,
-            incarnation=me.incarnation,
-            role=me.role,
-            nonce=nonce if nonce is not None else os.urandom(NONCE_SIZE),
-        )
-        self._challenged = False
-        self.remote: Identity | None = None
-        self.binding = b""
-        self.done = False
-
-    def receive(self, message: object) -> Proof | None:
-        """Process the server's next message; return the reply to send, if any.
-
-        Raises:
-            AuthenticationFailed: The server belongs to another cluster or has another secret.
-            BadMessage: The message is invalid or out of order.
-        """
-        if isinstance(message, Challenge) and not self._challenged:
-            self._challenged = True
-            _check_greeting(message)
-            server = Identity(message.cluster, message.name, message.incarnation, message.role)
-            expected = _derive(
-                self._secret, self.binding, "server", self.hello, server, message.nonce
-            )
-            if server.cluster != self.hello.cluster:
-                raise _cluster_mismatch(self.hello.cluster, server.cluster)
-            if not hmac.compare_digest(expected, message.proof):
-                without_secret = _derive(
-                    b"", self.binding, "server", self.hello, server, message.nonce
-                )
-                theirs = not hmac.compare_digest(without_secret, message.proof)
-                raise secret_mismatch(self.hello.name, bool(self._secret), server, theirs)
-            self.remote = server
-            return Proof(
-                _derive(self._secret, self.binding, "client", self.hello, server, message.nonce),
-                self.idle_timeout,
-            )
-        if isinstance(message, Welcome) and self.remote is not None:
-            self.idle_timeout = _negotiate_idle_timeout(self.idle_timeout, message.idle_timeout)
-            self.done = True
-            return None
-        raise BadMessage(f"{type(message).__name__} in the middle of a handshake")
-
-
-class ServerHandshake:
-    """The server's state machine.
+class _Handshake:
+    """The state that both ends of a handshake keep.
 
     Over TLS, set ``binding`` before the first message. Once ``done`` is True, ``remote`` and the
     negotiated ``idle_timeout`` are set.
@@ -147,10 +88,55 @@ class ServerHandshake:
         self._secret = secret
         self.idle_timeout = idle_timeout
         self._nonce = nonce if nonce is not None else os.urandom(NONCE_SIZE)
-        self._hello: Hello | None = None
         self.remote: Identity | None = None
         self.binding = b""
         self.done = False
+
+
+class ClientHandshake(_Handshake):
+    """The client's state machine."""
+
+    _challenged = False
+
+    @property
+    def hello(self) -> Hello:
+        """The first message of the handshake."""
+        me = self.me
+        return Hello(me.cluster, me.name, me.incarnation, me.role, self._nonce)
+
+    def receive(self, message: object) -> Proof | None:
+        """Process the server's next message; return the reply to send, if any.
+
+        Raises:
+            AuthenticationFailed: The server belongs to another cluster or has another secret.
+            BadMessage: The message is invalid or out of order.
+        """
+        if isinstance(message, Challenge) and not self._challenged:
+            self._challenged = True
+            _check_greeting(message)
+            server = Identity(message.cluster, message.name, message.incarnation, message.role)
+            transcript = self.hello, server, message.nonce
+            expected = _derive(self._secret, self.binding, "server", *transcript)
+            if server.cluster != self.hello.cluster:
+                raise _cluster_mismatch(self.hello.cluster, server.cluster)
+            if not hmac.compare_digest(expected, message.proof):
+                without_secret = _derive(b"", self.binding, "server", *transcript)
+                theirs = not hmac.compare_digest(without_secret, message.proof)
+                raise secret_mismatch(self.hello.name, bool(self._secret), server, theirs)
+            self.remote = server
+            proof = _derive(self._secret, self.binding, "client", *transcript)
+            return Proof(proof, self.idle_timeout)
+        if isinstance(message, Welcome) and self.remote is not None:
+            self.idle_timeout = _negotiate_idle_timeout(self.idle_timeout, message.idle_timeout)
+            self.done = True
+            return None
+        raise BadMessage(f"{type(message).__name__} in the middle of a handshake")
+
+
+class ServerHandshake(_Handshake):
+    """The server's state machine."""
+
+    _hello: Hello | None = None
 
     def receive(self, message: object) -> Challenge | Welcome:
         """Process the client's next message; return the reply to send.
@@ -165,14 +151,8 @@ class ServerHandshake:
                 raise _cluster_mismatch(message.cluster, self.me.cluster)
             self._hello = message
             me = self.me
-            return Challenge(
-                cluster=me.cluster,
-                name=me.name,
-                incarnation=me.incarnation,
-                role=me.role,
-                nonce=self._nonce,
-                proof=_derive(self._secret, self.binding, "server", message, me, self._nonce),
-            )
+            proof = _derive(self._secret, self.binding, "server", message, me, self._nonce)
+            return Challenge(me.cluster, me.name, me.incarnation, me.role, self._nonce, proof)
         if isinstance(message, Proof) and self._hello is not None and not self.done:
             hello = self._hello
             expected = _derive(self._secret, self.binding, "client", hello, self.me, self._nonce)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from types import UnionType
 from typing import (
     Annotated,
@@ -124,10 +124,8 @@ def message(kind: int) -> Callable[[type[T]], type[T]]:
         message_class.__eq__ = _equal  # type: ignore[method-assign]
         message_class.__hash__ = None  # type: ignore[assignment]
         message_class.__repr__ = _repr  # type: ignore[method-assign]
-        _KINDS[kind] = _MessageKind(
-            message_class,
-            (*_kinds(_reply_classes(cls)), FAILURE),
-        )
+        replies = (_NUMBERS[reply] for reply in _reply_classes(cls))
+        _KINDS[kind] = _MessageKind(message_class, (*replies, FAILURE))
         _NUMBERS[message_class] = kind
         return message_class
 
@@ -141,10 +139,6 @@ def _reply_classes(cls: type) -> tuple[type, ...]:
             (reply,) = get_args(base)
             return get_args(reply) or (reply,)
     return ()
-
-
-def _kinds(classes: Iterable[type]) -> tuple[int, ...]:
-    return tuple(_NUMBERS[item] for item in classes)
 
 
 def _accept_lists(annotation: Any) -> Any:
