@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sized
-from typing import Literal
+from typing import Literal, cast, get_args
 
 from nodes.builtin.models import sparse_builders
 from nodes.builtin.models.graph import INPUT_NAME, INPUT_VERTEX, LayerScope, VertexRef
@@ -78,9 +78,9 @@ def _add_fused(
     be fused becomes a separate vertex.
     """
     name = _hidden_activation(scope, config)
-    return (
-        add(name) if name in ACTIVATIONS else _add_activation(scope, config, add("identity"), name)
-    )
+    if name in ACTIVATIONS:
+        return add(name)
+    return _add_activation(scope, config, add("identity"), name)
 
 
 def _hidden_activation(scope: LayerScope, config: LayerConfig) -> str:
@@ -207,9 +207,8 @@ def _convolution(scope: LayerScope, config: LayerConfig) -> VertexRef:
 def _pooling(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, shape = _image_input(scope, config)
     kind: Pooling = "max" if "max" in config.type else "mean"
-    return _squeeze_height(
-        config, scope.add(Pool2d(kind, shape, *config.window(shape[1:])), source)
-    )
+    layer = Pool2d(kind, shape, *config.window(shape[1:]))
+    return _squeeze_height(config, scope.add(layer, source))
 
 
 def _batch_norm(scope: LayerScope, config: LayerConfig) -> VertexRef:
@@ -345,13 +344,9 @@ def _elementwise_merge(scope: LayerScope, config: LayerConfig) -> VertexRef:
     for index, source in enumerate(scope.inputs):
         if source.shape != shape:
             factors = tuple(full // size for size, full in zip(source.shape, shape, strict=True))
-            inputs[index] = scope.add(
-                Repeat(source.shape, factors), source, suffix=f"broadcast{index}"
-            )
-    kinds: dict[str, Combination] = {
-        "add": "add", "multiply": "multiply", "average": "average", "max": "max"
-    }  # fmt: skip
-    layer = ElementwiseMerge(shape, kinds[config.type])
+            repeat = Repeat(source.shape, factors)
+            inputs[index] = scope.add(repeat, source, suffix=f"broadcast{index}")
+    layer = ElementwiseMerge(shape, cast(Combination, config.type))
     return _add_activation(scope, config, scope.add(layer, *inputs))
 
 
@@ -488,24 +483,14 @@ def _shapes(scope: LayerScope) -> str:
 
 _BUILDERS: dict[LayerType, Callable[[LayerScope, LayerConfig], VertexRef]] = {
     "dense": _dense,
-    "conv1d": _convolution,
-    "conv2d": _convolution,
-    "max_pool1d": _pooling,
-    "avg_pool1d": _pooling,
-    "max_pool2d": _pooling,
-    "avg_pool2d": _pooling,
-    "global_max_pool1d": _pooling,
-    "global_avg_pool1d": _pooling,
-    "global_max_pool2d": _pooling,
-    "global_avg_pool2d": _pooling,
+    **dict.fromkeys(("conv1d", "conv2d"), _convolution),
+    **{name: _pooling for name in get_args(LayerType) if "pool" in name},
     "batch_norm": _batch_norm,
     "layer_norm": _layer_norm,
     "dropout": _dropout,
     "embedding": _embedding,
     "position_embedding": _position_embedding,
-    "lstm": _recurrent,
-    "gru": _recurrent,
-    "rnn": _recurrent,
+    **dict.fromkeys(("lstm", "gru", "rnn"), _recurrent),
     "mask": _mask,
     "prelu": _prelu,
     "flip": _flip,
@@ -513,10 +498,7 @@ _BUILDERS: dict[LayerType, Callable[[LayerScope, LayerConfig], VertexRef]] = {
     "upsample": _upsample,
     "self_attention": _self_attention,
     "activation": _activation,
-    "add": _elementwise_merge,
-    "multiply": _elementwise_merge,
-    "average": _elementwise_merge,
-    "max": _elementwise_merge,
+    **dict.fromkeys(get_args(Combination), _elementwise_merge),
     "concatenate": _concatenate,
     "slice": _slice,
     "stack": _stack,

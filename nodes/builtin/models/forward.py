@@ -114,14 +114,11 @@ class EngineForward:
         for start in range(0, len(x), self._rows):
             batch = slice(start, start + self._rows)
             _load_rows(self._activations, self._tables, ids, batch)
-            self._run_batch(x[batch], results[batch])
+            value = self._input.view(0, (len(x[batch]), self._model.inputs))
+            self._engine.upload(value, x[batch])
+            outputs = self._activations.forward(value, self._weights, training=False)
+            download_outputs(self._engine, outputs, results[batch])
         return results.astype(np.float64)
-
-    def _run_batch(self, x: Floats, out: Floats) -> None:
-        value = self._input.view(0, (len(x), self._model.inputs))
-        self._engine.upload(value, x)
-        outputs = self._activations.forward(value, self._weights, training=False)
-        download_outputs(self._engine, outputs, out)
 
 
 def _load_rows(

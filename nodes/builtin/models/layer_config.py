@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple, get_args
 
 from pydantic import (
     BeforeValidator,
@@ -43,85 +43,53 @@ SPARSE_TYPES: frozenset[LayerType] = frozenset(
 ROW_KEYS = {"optimizer", "init_scale", "admit_after", "max_candidates", "expire_after"}
 """The keys of a sparse layer that are passed on to the `RowsSpec` of its table."""
 
-_WINDOW = {"kernel_size", "stride", "padding"}
-_FILTERS = {"filters", *_WINDOW, "dilation", "groups", "activation", "bias"}
-_RECURRENT = {"units", "return_sequences", "activation", "reverse", "bidirectional", "bias"}
-_GATED = {*_RECURRENT, "recurrent_activation", "alpha"}
-ALLOWED_KEYS: dict[LayerType, set[str]] = {
-    "dense": {"units", "activation", "time_distributed", "max_norm", "bias"},
-    "conv1d": _FILTERS,
-    "conv2d": _FILTERS,
-    "max_pool1d": _WINDOW,
-    "avg_pool1d": _WINDOW,
-    "max_pool2d": _WINDOW,
-    "avg_pool2d": _WINDOW,
-    "global_max_pool1d": set(),
-    "global_avg_pool1d": set(),
-    "global_max_pool2d": set(),
-    "global_avg_pool2d": set(),
-    "batch_norm": {"decay", "epsilon", "activation", "axis", "bias", "scale"},
-    "layer_norm": {"epsilon", "activation", "bias", "scale"},
-    "dropout": {"rate", "shared_axes"},
-    "embedding": {"vocab_size", "units"},
-    "position_embedding": set(),
-    "lstm": _GATED,
-    "gru": {*_GATED, "reset_after"},
-    "rnn": _RECURRENT,
-    "mask": {"value"},
-    "self_attention": {"num_heads", "causal"},
-    "activation": {"activation", "alpha", "max_value"},
-    "prelu": {"shared_axes"},
-    "add": {"activation"},
-    "multiply": {"activation"},
-    "average": {"activation"},
-    "max": {"activation"},
-    "concatenate": {"axis"},
-    "slice": {"axis", "start", "stop"},
-    "stack": set(),
-    "unstack": {"index"},
-    "scale": {"factor"},
-    "shift": {"offset"},
-    "flatten": set(),
-    "reshape": {"shape"},
-    "transpose": {"axes"},
-    "flip": {"axis"},
-    "pad": {"widths"},
-    "upsample": {"factors"},
-    "l2_norm": set(),
-    "distance": set(),
-    "block": {"layers", "repeat", "time_distributed"},
-    "sparse_linear": {"units", *ROW_KEYS},
-    "factorization_machine": {"units", "rank", *ROW_KEYS},
-    "embedding_bag": {"units", "pooling", "activation", *ROW_KEYS},
-    "sparse_embedding": {"units", "length", *ROW_KEYS},
+COMMON_KEYS = ("type", "name", "inputs", "frozen")
+"""The keys that every layer type accepts."""
+
+
+class _Keys(NamedTuple):
+    required: tuple[str, ...] = ()
+    optional: tuple[str, ...] = ()
+
+
+_CONVOLUTION = ("stride", "padding", "dilation", "groups", "activation", "bias")
+_POOLING = _Keys(("kernel_size",), ("stride", "padding"))
+_RECURRENT = ("return_sequences", "activation", "reverse", "bidirectional", "bias")
+_GATED = (*_RECURRENT, "recurrent_activation", "alpha")
+LAYER_KEYS: dict[LayerType, _Keys] = {
+    **dict.fromkeys(get_args(LayerType), _Keys()),  # for the types that have no keys of their own
+    "dense": _Keys(optional=("units", "activation", "time_distributed", "max_norm", "bias")),
+    **dict.fromkeys(("conv1d", "conv2d"), _Keys(("filters", "kernel_size"), _CONVOLUTION)),
+    **dict.fromkeys(("max_pool1d", "avg_pool1d", "max_pool2d", "avg_pool2d"), _POOLING),
+    "batch_norm": _Keys(optional=("decay", "epsilon", "activation", "axis", "bias", "scale")),
+    "layer_norm": _Keys(optional=("epsilon", "activation", "bias", "scale")),
+    "dropout": _Keys(("rate",), ("shared_axes",)),
+    "embedding": _Keys(("units",), ("vocab_size",)),
+    "lstm": _Keys(("units",), _GATED),
+    "gru": _Keys(("units",), (*_GATED, "reset_after")),
+    "rnn": _Keys(("units",), _RECURRENT),
+    "mask": _Keys(optional=("value",)),
+    "self_attention": _Keys(("num_heads",), ("causal",)),
+    "activation": _Keys(("activation",), ("alpha", "max_value")),
+    "prelu": _Keys(optional=("shared_axes",)),
+    **dict.fromkeys(("add", "multiply", "average", "max"), _Keys(optional=("activation",))),
+    "concatenate": _Keys(optional=("axis",)),
+    "slice": _Keys(("start", "stop"), ("axis",)),
+    "unstack": _Keys(("index",)),
+    "scale": _Keys(("factor",)),
+    "shift": _Keys(("offset",)),
+    "reshape": _Keys(("shape",)),
+    "transpose": _Keys(optional=("axes",)),
+    "flip": _Keys(optional=("axis",)),
+    "pad": _Keys(("widths",)),
+    "upsample": _Keys(("factors",)),
+    "block": _Keys(("layers",), ("repeat", "time_distributed")),
+    "sparse_linear": _Keys(optional=("units", *ROW_KEYS)),
+    "factorization_machine": _Keys(optional=("units", "rank", *ROW_KEYS)),
+    "embedding_bag": _Keys(("units",), ("pooling", "activation", *ROW_KEYS)),
+    "sparse_embedding": _Keys(("units",), ("length", *ROW_KEYS)),
 }
-"""The keys that each layer type accepts in addition to `COMMON_KEYS`."""
-COMMON_KEYS = {"name", "inputs", "frozen"}
-REQUIRED_KEYS: dict[LayerType, tuple[str, ...]] = {
-    "conv1d": ("filters", "kernel_size"),
-    "conv2d": ("filters", "kernel_size"),
-    "max_pool1d": ("kernel_size",),
-    "avg_pool1d": ("kernel_size",),
-    "max_pool2d": ("kernel_size",),
-    "avg_pool2d": ("kernel_size",),
-    "dropout": ("rate",),
-    "embedding": ("units",),
-    "lstm": ("units",),
-    "gru": ("units",),
-    "rnn": ("units",),
-    "pad": ("widths",),
-    "upsample": ("factors",),
-    "self_attention": ("num_heads",),
-    "activation": ("activation",),
-    "slice": ("start", "stop"),
-    "unstack": ("index",),
-    "scale": ("factor",),
-    "shift": ("offset",),
-    "reshape": ("shape",),
-    "block": ("layers",),
-    "embedding_bag": ("units",),
-    "sparse_embedding": ("units",),
-}
+"""The required and the optional keys of each layer type, in addition to `COMMON_KEYS`."""
 
 
 def _pair(value: object) -> object:
@@ -362,15 +330,12 @@ class LayerConfig(Section):
 
     @model_validator(mode="after")
     def _check(self) -> LayerConfig:
-        for key in type(self).model_fields:
-            if key in COMMON_KEYS or key == "type" or key in ALLOWED_KEYS[self.type]:
-                continue
-            if getattr(self, key) is not None:
-                allowed = ", ".join(sorted(ALLOWED_KEYS[self.type])) or "none"
-                raise field_error(
-                    key, f"not valid for layer type {self.type} (its keys: {allowed})"
-                )
-        for key in REQUIRED_KEYS.get(self.type, ()):
+        required, optional = LAYER_KEYS[self.type]
+        for key, value in self:
+            if value is not None and key not in (*COMMON_KEYS, *required, *optional):
+                own = ", ".join(sorted((*required, *optional))) or "none"
+                raise field_error(key, f"not valid for layer type {self.type} (its keys: {own})")
+        for key in required:
             if getattr(self, key) is None:
                 raise field_error(key, f"missing: required by layer type {self.type}")
         for key in ("kernel_size", "stride", "padding", "dilation"):
@@ -433,8 +398,7 @@ class LayerConfig(Section):
     @model_serializer
     def _dump(self) -> dict[str, object]:
         """Serialize the layer, omitting unset keys."""
-        values = {key: getattr(self, key) for key in type(self).model_fields}
-        return {key: value for key, value in values.items() if value is not None}
+        return {key: value for key, value in self if value is not None}
 
     def window(self, input_size: Pair) -> tuple[Window, Pair]:
         """Return the convolution or pooling window for an input of (height, width).

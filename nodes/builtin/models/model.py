@@ -119,19 +119,15 @@ class Model:
                 f"model.input_shape: {list(self.shape)} has {math.prod(self.shape)} elements, but the "
                 f"data has {self.inputs} features"
             )
-        loss = config.output_configs[0].loss or config.loss or "cross_entropy"
-        is_binary = outputs == 2 and loss in CLASSIFICATION_LOSSES
+        losses = [out.loss or config.loss or "cross_entropy" for out in config.output_configs]
+        is_binary = outputs == 2 and losses[0] in CLASSIFICATION_LOSSES
         builder = GraphBuilder(build, outputs, self.inputs, ids, is_binary)
         inputs = self._split_inputs(builder)
         sources = builder.add_layers(config.layers, inputs, config.output_names)
         self.vertices = tuple(builder.vertices)
         self.heads = tuple(
-            Head(
-                sources[out.layer],
-                out.loss or config.loss or "cross_entropy",
-                out.weight / positions,
-            )
-            for out in config.output_configs
+            Head(sources[out.layer], loss, out.weight / positions)
+            for out, loss in zip(config.output_configs, losses, strict=True)
         )
         check_outputs(config, self.vertices, self.heads, outputs, positions)
         self.backward_plan = BackwardPlan.build(self.vertices, self.output_vertices)

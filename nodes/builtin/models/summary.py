@@ -45,9 +45,8 @@ def summarize(model: Model, tables: Mapping[str, Sized] | None = None) -> list[L
     counts = {name: len(table) for name, table in (tables or {}).items()}
 
     def describe(source: VertexRef) -> tuple[str, Shape]:
-        return INPUT_NAME if source.vertex == INPUT_VERTEX else model.vertices[
-            source.vertex
-        ].name, source.shape
+        name = INPUT_NAME if source.vertex == INPUT_VERTEX else model.vertices[source.vertex].name
+        return name, source.shape
 
     return [
         LayerSummary(

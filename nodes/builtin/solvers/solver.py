@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Any
 
 from nodes.builtin.solvers.interface import Objective, Summands, Vectors
@@ -22,25 +22,6 @@ An iteration normally takes one step. It needs more if rounding hides the decrea
 
 class _PassLimitReached(Exception):
     """The line search needs another pass, but `max_passes` is reached."""
-
-
-@dataclass(frozen=True, slots=True)
-class Iteration:
-    """The progress after one iteration.
-
-    Attributes:
-        number: The iteration's number, from 1.
-        objective: The objective at the new point.
-        gradient_norm: The L2 norm of the gradient at the new point.
-        step: The accepted step size, as a multiple of the direction.
-        passes: The number of objective evaluations so far.
-    """
-
-    number: int
-    objective: float
-    gradient_norm: float
-    step: float
-    passes: int
 
 
 class Solver:
@@ -63,7 +44,6 @@ class Solver:
         self.point = point
         self.passes = 1
         self.stopped: StopReason | None = None
-        self._iterations = 0
         self._trials = 0
         self._max_passes = math.inf
         self._first_norm = point.gradient_norm
@@ -95,7 +75,7 @@ class Solver:
         """The names of the vectors that the solver needs in order to continue."""
         return [self.point.position, self.point.gradient, *self._method.vectors]
 
-    async def run(self, criteria: StoppingCriteria) -> AsyncIterator[Iteration]:
+    async def run(self, criteria: StoppingCriteria) -> AsyncIterator[Point]:
         """Iterate until a stopping criterion is met, and record the reason in `stopped`.
 
         The objective never increases. After any iteration the caller can `save` the solver or break
@@ -105,26 +85,24 @@ class Solver:
             criteria: When to stop. A line search that would exceed `max_passes` is abandoned.
 
         Yields:
-            The progress after each iteration.
+            The new best point after each iteration.
         """
         self.stopped = None
         self._max_passes = math.inf if criteria.max_passes is None else criteria.max_passes
-        while self.stopped is None:
-            self.stopped = self._stop_reason(criteria)
-            if self.stopped is not None:
-                return
+        while (reason := self._stop_reason(criteria)) is None:
             before = self._method.save()
             try:
-                iteration = await self._descend()
+                descended = await self._descend()
             except _PassLimitReached:
                 self._method.load(before)
-                self.stopped = StopReason.MAX_PASSES
-                return
-            if iteration is not None:
-                yield iteration
-            else:
+                reason = StopReason.MAX_PASSES
+                break
+            if not descended:
                 self._method.restart()
-                self.stopped = StopReason.LINE_SEARCH_FAILED
+                reason = StopReason.LINE_SEARCH_FAILED
+                break
+            yield self.point
+        self.stopped = reason
 
     def save(self) -> dict[str, Any]:
         """Return the state as JSON-serializable values. Resuming also requires `live_vectors`."""
@@ -132,7 +110,6 @@ class Solver:
             "prefix": self._prefix,
             "point": asdict(self.point),
             "passes": self.passes,
-            "iterations": self._iterations,
             "trials": self._trials,
             "first_norm": self._first_norm,
             "objectives": list(self._objectives),
@@ -154,7 +131,6 @@ class Solver:
         method.load(values["method"])
         loaded = cls(vectors, objective, method, Point(**values["point"]), values["prefix"])
         loaded.passes = values["passes"]
-        loaded._iterations = values["iterations"]
         loaded._trials = values["trials"]
         loaded._first_norm = values["first_norm"]
         loaded._objectives.clear()
@@ -168,14 +144,14 @@ class Solver:
         relative_norm = norm / self._first_norm if norm else 0.0
         return criteria.reached(self._objectives, relative_norm, self.passes)
 
-    async def _descend(self) -> Iteration | None:
+    async def _descend(self) -> bool:
         """Run one iteration, which takes steps until the objective is no higher than the best so far.
 
         One step suffices except near an optimum, where rounding can make the objective appear to rise
         for several steps.
 
         Returns:
-            The iteration's progress, or None if a line search failed or the steps ran out.
+            True if `point` has moved, and False if a line search failed or the steps ran out.
         """
         origin, self._saved = self.point, self.live_vectors
         for _ in range(MAX_STEPS_PER_ITERATION):
@@ -183,20 +159,13 @@ class Solver:
             if step is None and self._method.restart():
                 step = await self._search(origin)
             if step is None:
-                return None
+                return False
             origin = step.after
             if origin.objective <= self.point.objective:
                 self.point = origin
                 self._objectives.append(origin.objective)
-                self._iterations += 1
-                return Iteration(
-                    self._iterations,
-                    origin.objective,
-                    origin.gradient_norm,
-                    step.length,
-                    self.passes,
-                )
-        return None
+                return True
+        return False
 
     async def _search(self, origin: Point) -> AcceptedStep | None:
         """Run a line search along the method's next direction.
@@ -235,14 +204,8 @@ class Solver:
         self._trials += 1
         position = f"{self._prefix}x{self._trials}"
         create = {**new, position: {origin.position: 1.0, direction: length}}
-        needed = [
-            *self._saved,
-            *self.live_vectors,
-            origin.position,
-            origin.gradient,
-            direction,
-            position,
-        ]
+        trial = origin.position, origin.gradient, direction, position
+        needed = [*self._saved, *self.live_vectors, *trial]
         drop = [name for name in self._allocated if name not in needed]
         self._allocated = list(dict.fromkeys(needed))
         return await self._vectors.compute(create, [(name, origin.gradient) for name in new], drop)
@@ -263,12 +226,9 @@ class Solver:
             search.update(objective, math.nan)
             return None
         # A trial above the ceiling cannot be accepted, so only its slope is needed.
-        acceptable = objective <= search.ceiling
-        create, dots = (
-            self._method.request(origin, position, gradient)
-            if acceptable
-            else VectorRequest({}, ())
-        )
+        create, dots = VectorRequest({}, ())
+        if objective <= search.ceiling:
+            create, dots = self._method.request(origin, position, gradient)
         self._allocated.extend(create)
         pairs = [(direction, gradient), (gradient, gradient), *dots]
         products = dict(zip(pairs, await self._vectors.compute(create, pairs), strict=True))

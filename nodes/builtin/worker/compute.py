@@ -134,6 +134,7 @@ class ModelCompute:
         """
         if stop <= start:
             return self._empty_result(weights, out)
+        self._prepare("train", epoch, start, stop)
         # A short minibatch takes fewer passes: batch normalization cannot use a single example.
         passes = min(self._gradient_chunks, (stop - start) // self._model.min_batch_rows)
         first, *others = Span(start, stop).split(max(passes, 1))
@@ -156,6 +157,9 @@ class ModelCompute:
         x, y, sparse = self._examples("train", epoch, span)
         position = BatchPosition(self._seed, epoch, span.start, info)
         return self._learner.gradient(weights, x, y, out, position, sparse=sparse)
+
+    def _prepare(self, split: Split | Literal["train"], epoch: int, start: int, stop: int) -> None:
+        """Load what all passes over a range of examples share. A dense model needs nothing."""
 
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
         """Return the examples at the positions ``span`` of a split.
@@ -225,6 +229,7 @@ class ModelCompute:
         """Compute the metrics over examples ``[start, stop)`` of a split."""
         total = StepResult(0, {"loss": 0.0})
         states = []
+        self._prepare(split, 0, start, stop)
         for first in range(start, stop, self._rows):
             x, y, sparse = self._examples(split, 0, Span(first, min(first + self._rows, stop)))
             outputs = np.empty((len(x), self._model.width), np.float32) if split == "test" else None

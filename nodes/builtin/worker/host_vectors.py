@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from functools import cached_property
 
 import numpy as np
 
@@ -38,7 +38,6 @@ class HostVectors:
         self._model = model
         self._mappings: dict[tuple[int, bool], _MappedParameters] = {}
         self._last_mapped: dict[bool, tuple[Floats, _MappedParameters]] = {}
-        self._device_vectors: dict[Literal["weights", "gradient"], Parameters] = {}
         self._weights: Parameters | None = None
 
     def release_buffers(self) -> None:
@@ -60,7 +59,7 @@ class HostVectors:
         if weights is not None:
             self._weights = self._mapped(weights, written=False)
             if self._weights is None:
-                self._weights = self._vector("weights")
+                self._weights = self._device_weights
                 self._engine.upload(self._weights.flat, weights)
         elif self._weights is None:
             raise ModelError("no weights on the device yet: the first call must pass them")
@@ -75,7 +74,7 @@ class HostVectors:
         """
         result = self._mapped(out, written=True)
         if result is None:
-            return self._vector("gradient")
+            return self._device_gradient
         result.mapping.to_device()
         return result
 
@@ -103,17 +102,18 @@ class HostVectors:
         Their contents are undefined. They are in the same kind of memory as the vectors of real steps.
         """
         if not self._engine.zero_copy:
-            return self._vector("weights"), self._vector("gradient")
+            return self._device_weights, self._device_gradient
         hosts = [np.empty(self._model.size, np.float32) for _ in range(2)]
         one, other = (_MappedParameters(self._model, self._engine.map_host(host)) for host in hosts)
         return one, other
 
-    def _vector(self, name: Literal["weights", "gradient"]) -> Parameters:
-        found = self._device_vectors.get(name)
-        if found is None:
-            flat = self._engine.empty((self._model.size,))
-            found = self._device_vectors[name] = Parameters(self._model, flat)
-        return found
+    @cached_property
+    def _device_weights(self) -> Parameters:
+        return Parameters(self._model, self._engine.empty((self._model.size,)))
+
+    @cached_property
+    def _device_gradient(self) -> Parameters:
+        return Parameters(self._model, self._engine.empty((self._model.size,)))
 
     def _mapped(self, host: Floats, *, written: bool) -> _MappedParameters | None:
         """Return the device mapping of a host array, creating the mapping on first use.

@@ -20,7 +20,7 @@ class LocalOptimizer:
 
     def __init__(self, engine: Engine, spec: OptimizerSpec, size: int, state: int) -> None:
         self._engine = engine
-        self._weights, self._buffers = size - state, state
+        self._weights = size - state
         self._apply = engine.optimizer(spec)
         self._subtract = engine.optimizer(OptimizerSpec("sgd")) if state else None
         self._state = [engine.empty((self._weights,)) for _ in range(state_count(spec.name))]
@@ -47,30 +47,16 @@ class LocalOptimizer:
         If ``trainable`` is given, the optimizer updates only these (start, stop) ranges, and the other
         weights are copied unchanged.
         """
+
+        def parts(start: int, stop: int, *arrays: Array) -> list[Array]:
+            return [array.view(start, (stop - start,)) for array in arrays]
+
         if self._subtract is not None:
-            at, others = self._weights, (self._buffers,)
-            self._subtract(
-                vector.view(at, others),
-                out.view(at, others),
-                gradient.view(at, others),
-                [],
-                scale=scale,
-                rate=1.0,
-                step=1,
-            )
-            vector, out, gradient = (one.view(0, (at,)) for one in (vector, out, gradient))
+            old, new, update = parts(self._weights, vector.size, vector, out, gradient)
+            self._subtract(old, new, update, [], scale=scale, rate=1.0, step=1)
         spans = trainable if trainable is not None else [(0, self._weights)]
         if sum(stop - start for start, stop in spans) < self._weights:
-            vectors.affine(self._engine, vector, out)
+            vectors.affine(self._engine, *parts(0, self._weights, vector, out))
         for start, stop in spans:
-            shape = (stop - start,)
-            self._apply(
-                vector.view(start, shape),
-                out.view(start, shape),
-                gradient.view(start, shape),
-                [one.view(start, shape) for one in self._state],
-                scale=scale,
-                rate=rate,
-                step=step,
-                momentum=momentum,
-            )
+            old, new, grad, *state = parts(start, stop, vector, out, gradient, *self._state)
+            self._apply(old, new, grad, state, scale=scale, rate=rate, step=step, momentum=momentum)

@@ -15,7 +15,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.config.spec.rows import Ids
 from paramserver.scheduler.work.evaluation import Split
-from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowReader, StepResult
+from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowReader
 
 _Range = tuple[Split | Literal["train"], int, int, int]
 """A range of examples, given as (split, epoch, start position, stop position)."""
@@ -62,26 +62,6 @@ class SparseModelCompute(ModelCompute):
             self._model.sparse_tables, self._gather((split, epoch, start, stop)).ids.ids
         )
 
-    def gradient(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        start: int,
-        stop: int,
-        out: Floats,
-        info: MicrobatchInfo = FULL_BATCH,
-    ) -> StepResult:
-        """Read the table rows that the examples need, and then call `ModelCompute.gradient`."""
-        self._read_rows(("train", epoch, start, stop))
-        return super().gradient(weights, epoch, start, stop, out, info)
-
-    def evaluate(
-        self, weights: Floats | None, start: int, stop: int, split: Split = "test"
-    ) -> StepResult:
-        """Read the table rows that the examples need, and then call `ModelCompute.evaluate`."""
-        self._read_rows((split, 0, start, stop))
-        return super().evaluate(weights, start, stop, split)
-
     def _gather(self, wanted: _Range) -> _Gathered:
         if self._gathered is None or self._gathered.range != wanted:
             split, epoch, start, stop = wanted
@@ -91,14 +71,13 @@ class SparseModelCompute(ModelCompute):
             self._gathered = _Gathered(wanted, x, y, ids)
         return self._gathered
 
-    def _read_rows(self, wanted: _Range) -> None:
+    def _prepare(self, split: Split | Literal["train"], epoch: int, start: int, stop: int) -> None:
         """Read the table rows that a range of examples needs.
 
         The range may be computed in several passes, which all share these rows.
         """
-        *_, start, stop = wanted
         if start < stop:
-            batch = self._gather(wanted).ids
+            batch = self._gather((split, epoch, start, stop)).ids
             rows = {name: self._reader.read(name, batch.ids) for name in self._model.sparse_tables}
             self._sparse = SparseInput(batch, rows)
 

@@ -67,14 +67,13 @@ class Targets:
         for index, (head, output) in enumerate(zip(self._model.heads, outputs, strict=True)):
             units = output.shape[-1]
             count = rows * self._model.positions
-            if head.loss in CLASSIFICATION_LOSSES:
-                target = given.view(0, (count,))
-            else:
-                target = given.view(0, (rows, given.shape[1]))
+            target = given.view(0, (rows, given.shape[1]))
             if self._per_head:
-                target = self._per_head[index].view(0, (rows, units))
-                copy_columns(engine, given.view(0, (rows, given.shape[1])), target, start)
+                whole, target = target, self._per_head[index].view(0, (rows, units))
+                copy_columns(engine, whole, target, start)
                 start += units
+            elif head.loss in CLASSIFICATION_LOSSES:
+                target = given.view(0, (count,))
             _LOSSES[head.loss](
                 engine,
                 output.view(0, (count, units)),

@@ -100,8 +100,7 @@ def _convert(
             if layer.steps is not None:
                 return g("Add", g("MatMul", x, matrix), weights[1])
             return g("Gemm", x if len(shapes[0]) == 1 else g("Flatten", x), matrix, weights[1])
-        case Conv2d(window=window) | GroupedConv2d(window=window):
-            groups = layer.groups if isinstance(layer, GroupedConv2d) else 1
+        case Conv2d(window=window, groups=groups) | GroupedConv2d(window=window, groups=groups):
             return g(
                 "Conv", x, *weights, group=groups, dilations=window.dilation, **_window(window)
             )

@@ -24,21 +24,19 @@ from paramserver_kernels.ops.strided import View, scatter
 
 
 @dataclass(frozen=True)
-class Conv2d(BaseLayer):
-    """A 2-D convolution over inputs [C, H, W], with a fused bias and activation.
+class _Convolution(BaseLayer):
+    """The shapes and weights of a 2-D convolution.
 
     Attributes:
         inputs: One example's shape, [C, H, W].
         filters: The number of output channels.
         window: The kernel size, stride, padding and dilation.
-        activation: The activation applied to the output.
     """
 
     inputs: Shape
     filters: int
     window: Window
-    activation: str = "identity"
-    fuses_activation_grad = True
+    groups = 1
 
     @property
     def outputs(self) -> Shape:
@@ -48,11 +46,23 @@ class Conv2d(BaseLayer):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The parameters `weight` [filters, C, kernel_height, kernel_width] and `bias` [filters]."""
-        taps = self.window.taps
-        fans = self.inputs[0] * taps, self.filters * taps
-        weight = Weight("weight", (self.filters, self.inputs[0], *self.window.size), fans=fans)
+        """The parameters `weight` [filters, C / groups, *kernel_size] and `bias` [filters]."""
+        channels, taps = self.inputs[0] // self.groups, self.window.taps
+        fans = channels * taps, self.filters // self.groups * taps
+        weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
         return weight, Weight("bias", (self.filters,))
+
+
+@dataclass(frozen=True)
+class Conv2d(_Convolution):
+    """A 2-D convolution over inputs [C, H, W], with a fused bias and activation.
+
+    Attributes:
+        activation: The activation applied to the output.
+    """
+
+    activation: str = "identity"
+    fuses_activation_grad = True
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the convolution with bias and activation."""
@@ -73,36 +83,16 @@ class Conv2d(BaseLayer):
 
 
 @dataclass(frozen=True)
-class GroupedConv2d(BaseLayer):
+class GroupedConv2d(_Convolution):
     """A 2-D convolution whose channels and filters are split into independent groups.
 
     With one input channel per group, it is a depthwise convolution.
 
     Attributes:
-        inputs: One example's shape, [C, H, W].
-        filters: The number of output channels.
-        window: The kernel size, stride, padding and dilation.
         groups: The number of groups, which divides C and `filters`.
     """
 
-    inputs: Shape
-    filters: int
-    window: Window
     groups: int
-
-    @property
-    def outputs(self) -> Shape:
-        """The output shape, [filters, out_height, out_width]."""
-        _, height, width = self.inputs
-        return (self.filters, *self.window.output_size((height, width)))
-
-    @property
-    def weights(self) -> tuple[Weight, ...]:
-        """The parameters `weight` [filters, C / groups, *kernel_size] and `bias` [filters]."""
-        channels, taps = self.inputs[0] // self.groups, self.window.taps
-        fans = channels * taps, self.filters // self.groups * taps
-        weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
-        return weight, Weight("bias", (self.filters,))
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
         """Return the size of the workspace that holds each example's share of the bias gradient."""

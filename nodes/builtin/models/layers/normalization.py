@@ -102,16 +102,8 @@ class BatchNorm(SameShapeLayer):
         if x.size == self.shape[0]:  # the variance of one value per channel is undefined
             fill(engine, running_delta, 0.0)
             return
-        momentum = 1 - self.decay
-        running_stats_update(
-            engine,
-            running,
-            moments,
-            running_delta,
-            x.shape,
-            momentum=momentum,
-            epsilon=self.epsilon,
-        )
+        arrays, momentum = (running, moments, running_delta), 1 - self.decay
+        running_stats_update(engine, *arrays, x.shape, momentum=momentum, epsilon=self.epsilon)
 
     def _backward_frozen(
         self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads
@@ -123,20 +115,12 @@ class BatchNorm(SameShapeLayer):
         if (grad_input := grad_inputs[0]) is None:
             return
         engine, (gain, _, running), channels = ctx.engine, ctx.weights, self.shape[0]
-        zeros, centered = (
-            ctx.scratch.view(0, (channels,)),
-            ctx.scratch.view(channels, (2, channels)),
-        )
+        zeros = ctx.scratch.view(0, (channels,))
+        centered = ctx.scratch.view(channels, (2, channels))
         fill(engine, ctx.scratch.view(0, (2 * channels,)), 0.0)
         affine(engine, running.view(channels, (channels,)), centered.view(channels, (channels,)))
-        arrays = (
-            grad_output,
-            gain,
-            zeros,
-            centered,
-            grad_input.out,
-            ctx.saved.view(0, running.shape),
-        )
+        moments = ctx.saved.view(0, running.shape)
+        arrays = grad_output, gain, zeros, centered, grad_input.out, moments
         batch_norm_inference(engine, *arrays, epsilon=self.epsilon)
 
 

@@ -36,14 +36,6 @@ class Pool2d(BaseLayer):
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
         if (grad_input := grad_inputs[0]) is not None:
-            (x,), (out, name) = ctx.inputs, grad_input
-            pool_gradient(
-                ctx.engine,
-                self.kind,
-                grad_output,
-                x,
-                out,
-                self.window,
-                extra=self.extra,
-                derivative=name,
-            )
+            out, name = grad_input
+            operands = grad_output, ctx.inputs[0], out, self.window
+            pool_gradient(ctx.engine, self.kind, *operands, extra=self.extra, derivative=name)

@@ -92,22 +92,28 @@ class PositionEmbedding(SameShapeLayer):
 
 
 @dataclass(frozen=True)
-class Lstm(BaseLayer):
+class _Recurrence(BaseLayer):
+    """The shapes of a recurrent layer, which reads a sequence [steps, features]."""
+
+    steps: int
+    features: int
+    units: int
+
+    @property
+    def outputs(self) -> Shape:
+        """The output shape, [steps, units]: the hidden state after each time step."""
+        return self.steps, self.units
+
+
+@dataclass(frozen=True)
+class Lstm(_Recurrence):
     """An LSTM (Hochreiter and Schmidhuber 1997) over a sequence [steps, features].
 
     An optional second input [steps] is a mask: a time step with mask 0 leaves the state unchanged.
     The gates are in PyTorch's order: input, forget, cell, output.
     """
 
-    steps: int
-    features: int
-    units: int
     activations: CellActivations = STANDARD_CELL
-
-    @property
-    def outputs(self) -> Shape:
-        """The output shape, [steps, units]: the hidden state after each time step."""
-        return self.steps, self.units
 
     @property
     def weights(self) -> tuple[Weight, ...]:
@@ -129,54 +135,37 @@ class Lstm(BaseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the recurrence over all time steps."""
-        x, *masks = ctx.inputs
-        mask = masks[0] if masks else None
-        weights = LstmWeights(*ctx.weights)
-        lstm(
-            ctx.engine,
-            weights,
-            x,
-            ctx.out,
-            ctx.saved,
-            ctx.scratch,
-            mask=mask,
-            activations=self.activations,
+        weights, arrays = (
+            LstmWeights(*ctx.weights),
+            (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch),
         )
+        lstm(ctx.engine, weights, *arrays, mask=_mask(ctx), activations=self.activations)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue backpropagation through time."""
-        x, *masks = ctx.inputs
         lstm_gradient(
             ctx.engine,
             LstmWeights(*ctx.weights),
             grad_output,
-            x,
+            ctx.inputs[0],
             ctx.saved,
             ctx.scratch,
             LstmWeights(*ctx.grad_weights) if ctx.grad_weights is not None else None,
             grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
-            mask=masks[0] if masks else None,
+            mask=_mask(ctx),
             activations=self.activations,
         )
         _zero_grads(ctx, grad_inputs[1:])
 
 
 @dataclass(frozen=True)
-class Recurrent(BaseLayer):
+class Recurrent(_Recurrence):
     """A simple RNN or a GRU over a sequence [steps, features], with a mask as in `Lstm`.
 
     `paramserver_kernels.ops.recurrent` has the equations.
     """
 
-    steps: int
-    features: int
-    units: int
     cell: Cell
-
-    @property
-    def outputs(self) -> Shape:
-        """The output shape, [steps, units]: the hidden state after each time step."""
-        return self.steps, self.units
 
     @property
     def weights(self) -> tuple[Weight, ...]:
@@ -202,9 +191,8 @@ class Recurrent(BaseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the recurrence over all time steps."""
-        x, *masks = ctx.inputs
-        arrays, mask = (x, ctx.out, ctx.saved, ctx.scratch), masks[0] if masks else None
-        recurrent(ctx.engine, self.cell, ctx.weights, *arrays, mask=mask)
+        arrays = ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch
+        recurrent(ctx.engine, self.cell, ctx.weights, *arrays, mask=_mask(ctx))
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue backpropagation through time."""
@@ -217,7 +205,7 @@ class Recurrent(BaseLayer):
             ctx.scratch,
             ctx.grad_weights,
             grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
-            mask=ctx.inputs[1] if len(ctx.inputs) > 1 else None,
+            mask=_mask(ctx),
         )
         _zero_grads(ctx, grad_inputs[1:])
 
@@ -273,20 +261,21 @@ class Attention(BaseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the attention of all heads."""
-        x, *masks = ctx.inputs
-        mask = masks[0] if masks else None
-        attention(
-            ctx.engine, x, ctx.out, ctx.saved, heads=self.heads, causal=self.causal, mask=mask
-        )
+        arrays = ctx.inputs[0], ctx.out, ctx.saved
+        attention(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=_mask(ctx))
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the queries, keys and values."""
-        x, *masks = ctx.inputs
         if (grad_input := grad_inputs[0]) is not None:
-            arrays = grad_output, x, ctx.out, ctx.saved, grad_input.out
-            mask = masks[0] if masks else None
+            arrays = grad_output, ctx.inputs[0], ctx.out, ctx.saved, grad_input.out
+            mask = _mask(ctx)
             attention_gradient(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=mask)
         _zero_grads(ctx, grad_inputs[1:])
+
+
+def _mask(ctx: LayerContext) -> Array | None:
+    """Return the layer's mask, which is its optional second input."""
+    return ctx.inputs[1] if len(ctx.inputs) > 1 else None
 
 
 def _zero_grads(ctx: LayerContext, grad_inputs: InputGrads) -> None:

@@ -8,7 +8,6 @@ from nodes.builtin.models.layers.interface import (
     BaseLayer,
     InputGrads,
     LayerContext,
-    RowArrays,
     Shape,
     Weight,
 )
@@ -30,9 +29,6 @@ class SparseLayer(BaseLayer):
 
     table: str
     spec: RowsSpec
-
-    def _arrays(self, ctx: LayerContext) -> RowArrays:
-        return ctx.rows[self.table]
 
 
 @dataclass(frozen=True)
@@ -72,14 +68,14 @@ class SparseBag(SparseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the weighted sum of each example's rows, with any interactions and bias."""
-        (bags, table, _), bias = self._arrays(ctx), ctx.weights[0] if self.bias else None
+        (bags, table, _), bias = ctx.rows[self.table], ctx.weights[0] if self.bias else None
         sparse.embedding_bag(
             ctx.engine, self.bag, bags, table, ctx.out, bias=bias, sums=self._sums(ctx)
         )
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the rows and the bias."""
-        bags, table, grad_table = self._arrays(ctx)
+        bags, table, grad_table = ctx.rows[self.table]
         assert grad_table is not None
         sparse.embedding_bag_gradient(
             *(ctx.engine, self.bag, bags, table, grad_output, grad_table),
@@ -104,12 +100,12 @@ class SparseEmbedding(SparseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the lookup."""
-        bags, table, _ = self._arrays(ctx)
+        bags, table, _ = ctx.rows[self.table]
         sparse.sparse_embedding(ctx.engine, bags, table, ctx.out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the rows."""
-        bags, _, grad_table = self._arrays(ctx)
+        bags, _, grad_table = ctx.rows[self.table]
         assert grad_table is not None
         sparse.sparse_embedding_gradient(ctx.engine, bags, grad_output, grad_table)
 

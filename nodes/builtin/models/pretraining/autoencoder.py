@@ -8,6 +8,7 @@ from nodes.builtin.models.pretraining.step import (
     ReconstructionLoss,
     StepContext,
     copy_decoder_gradient,
+    split_rows,
 )
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
@@ -40,28 +41,16 @@ class Autoencoder:
     def __call__(self, step: StepContext) -> None:
         """Enqueue the gradient of a minibatch, summed over its examples."""
         engine, stage, rows = self._engine, self._stage, step.x.shape[0]
-        weight = stage.weight.view(step.weights)
-        bias, visible_bias = (
-            tensor.view(step.weights) for tensor in (stage.bias, stage.visible_bias)
-        )
+        weight, bias, visible_bias = stage.views(step.weights)
+        grad_weight, grad_bias, grad_visible_bias = stage.views(step.gradient)
         left = self._left.view(0, (2 * rows, stage.inputs))
         right = self._right.view(0, (2 * rows, stage.units))
-        corrupted, grad_decoded = (
-            left.view(0, step.x.shape),
-            left.view(rows * stage.inputs, step.x.shape),
-        )
-        grad_code = right.view(0, (rows, stage.units))
-        code = right.view(rows * stage.units, (rows, stage.units))
+        corrupted, grad_decoded = split_rows(left, rows)
+        grad_code, code = split_rows(right, rows)
         decoded = self._decoded.view(0, step.x.shape)
 
-        masking_noise(
-            engine,
-            step.x,
-            corrupted,
-            step.rng_state,
-            rate=stage.corruption,
-            stream_id=FIRST_STREAM_ID,
-        )
+        rng, rate = step.rng_state, stage.corruption
+        masking_noise(engine, step.x, corrupted, rng, rate=rate, stream_id=FIRST_STREAM_ID)
         engine.matmul(corrupted, weight, code, Epilogue(bias, stage.activation))
         engine.matmul(code, weight, decoded, Epilogue(visible_bias), layout="nt")
         self._reconstruction.enqueue(decoded, step.x, grad_decoded, step.stats)
@@ -69,9 +58,7 @@ class Autoencoder:
 
         derivative = Epilogue(derivative=(stage.activation, code))
         engine.matmul(grad_decoded, weight, grad_code, derivative)
-        grad_weight = stage.weight.view(step.gradient)
         engine.matmul(left, right, grad_weight, layout="tn")
-        column_sum(engine, grad_code, stage.bias.view(step.gradient))
-        grad_visible_bias = stage.visible_bias.view(step.gradient)
+        column_sum(engine, grad_code, grad_bias)
         column_sum(engine, grad_decoded, grad_visible_bias)
         copy_decoder_gradient(engine, stage, step.gradient)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TypeVar
+from typing import Any
 
 from nodes.builtin.data import Dataset
 from nodes.builtin.models import Model, ModelConfig
@@ -20,8 +20,7 @@ from nodes.errors import ModelError
 from paramserver.base.arrays import Floats
 from paramserver.config.spec.run import PretrainedLayer
 from paramserver.config.spec.table import Optimizer, OptimizerPhase
-
-T = TypeVar("T")
+from paramserver_kernels.engine.arrays import Array
 
 MAX_LAYERS = 64
 """The maximum number of pretrained layers. Each adds an entry to the run's specification."""
@@ -96,6 +95,10 @@ class PretrainingStage:
         tensors = (self.weight, self.bias, self.visible_bias)
         return tensors if self.decoder_weight is None else (*tensors, self.decoder_weight)
 
+    def views(self, flat: Array) -> list[Array]:
+        """Return `weight`, `bias` and `visible_bias` as views of a flat device vector."""
+        return [tensor.view(flat) for tensor in (self.weight, self.bias, self.visible_bias)]
+
     @property
     def is_binary(self) -> bool:
         """True if the stage is an RBM with binary visible and hidden units.
@@ -116,6 +119,7 @@ class Pretraining:
     Attributes:
         model: The model, including the extra tensors that pretraining needs.
         stages: One stage per pretrained layer, in training order.
+        start_epochs: The first epoch of each stage, followed by the first epoch of fine-tuning.
         frozen_tensors: The tensors that fine-tuning does not change: the extra tensors, and those
             of pretrained layers that are `frozen`.
 
@@ -127,39 +131,29 @@ class Pretraining:
         self.model = Model.for_dataset(config, dataset)
         self.stages: tuple[PretrainingStage, ...] = ()
         self.frozen_tensors: tuple[TensorSpec, ...] = ()
-        self._end_epochs: tuple[int, ...] = ()
+        self.start_epochs: tuple[int, ...] = (0,)
         if pretrain.method is None:
             return
         dense = _dense_layers(self.model)
         pretrained = _pretrained_layers(self.model, dense, unroll=pretrain.unroll)
         _check_layers(self.model, pretrained, dense if pretrain.unroll else pretrained)
-        frozen = [
-            self.model.vertices[index].name
-            for index in pretrained
-            if self.model.vertices[index].frozen
-        ]
-        config = _unfreeze(config, frozen)
+        frozen = [index for index in pretrained if self.model.vertices[index].frozen]
+        config = _unfreeze(config, [self.model.vertices[index].name for index in frozen])
         extras = _extras(self.model, pretrained, pretrain)
         self.model = Model.for_dataset(config, dataset, extras)
         self.stages = tuple(_build_stages(self.model, dense, pretrained, pretrain, dataset))
-        self._end_epochs = tuple(accumulate(stage.epochs for stage in self.stages))
+        self.start_epochs = (0, *accumulate(stage.epochs for stage in self.stages))
         groups = self.model.vertex_tensors
-        fixed = [index for index in pretrained if self.model.vertices[index].name in frozen]
-        self.frozen_tensors = (*groups[-1], *(tensor for i in fixed for tensor in groups[i]))
-
-    @property
-    def start_epochs(self) -> tuple[int, ...]:
-        """The first epoch of each stage, followed by the first epoch of fine-tuning."""
-        return (0, *self._end_epochs)
+        self.frozen_tensors = (*groups[-1], *(tensor for i in frozen for tensor in groups[i]))
 
     @property
     def epochs(self) -> int:
         """The total number of pretraining epochs, which precede `train.epochs`."""
-        return self._end_epochs[-1] if self._end_epochs else 0
+        return self.start_epochs[-1]
 
     def stage_at(self, epoch: int) -> int | None:
         """Return the index of the stage that trains in `epoch`, or None during fine-tuning."""
-        return next((index for index, end in enumerate(self._end_epochs) if epoch < end), None)
+        return next((i for i, end in enumerate(self.start_epochs[1:]) if epoch < end), None)
 
     def layers(self) -> tuple[PretrainedLayer, ...]:
         """Return the description of each stage for the run specification."""
@@ -345,53 +339,42 @@ def _build_stages(
     assert method is not None, "the caller checks pretrain.method"
     extras = {tensor.name: tensor for tensor in model.vertex_tensors[-1]}
 
-    def per_layer(key: str, values: Sequence[T], index: int) -> T:
+    # The keys of type `PerLayer` that are set. Each is a field of `PretrainingStage`.
+    per_layer = {key: values for key, values in pretrain if isinstance(values, tuple)}
+    for key, values in per_layer.items():
         if len(values) not in (1, len(pretrained)):
             raise ModelError(
                 f"pretrain.{key}: has {len(values)} values for {len(pretrained)} layers: give one per "
                 "layer, or one for all"
             )
-        return values[index % len(values)]
-
     stages = []
     for index, vertex_index in enumerate(pretrained):
         vertex = model.vertices[vertex_index]
         weight, bias = model.vertex_tensors[vertex_index]
-        decoder = model.vertex_tensors[dense[-1 - index]] if pretrain.unroll else None
-        visible = (
-            per_layer("visible", pretrain.visible, index)
-            if pretrain.visible is not None
-            else _visible_units(model, vertex, method, dataset)
+        decoder_weight, visible_bias = (
+            model.vertex_tensors[dense[-1 - index]]
+            if pretrain.unroll
+            else (None, extras[f"pretraining.{vertex.name}.visible_bias"])
         )
-        if vertex.sources[0].vertex == INPUT_VERTEX and visible in UNIT_INTERVAL_TYPES:
-            _check_range(visible, dataset)
-        stages.append(
-            PretrainingStage(
-                vertex=vertex_index,
-                activation=vertex.layer.activation,
-                method=method,
-                epochs=per_layer("epochs", pretrain.epochs, index),
-                learning_rate=per_layer("learning_rate", pretrain.learning_rate, index),
-                momentum=per_layer("momentum", pretrain.momentum, index),
-                visible=visible,
-                hidden=per_layer("hidden", pretrain.hidden, index)
-                if pretrain.hidden is not None
-                else HIDDEN_UNITS.get(vertex.layer.activation, "rectified"),
-                k=per_layer("k", pretrain.k, index),
-                sparsity=per_layer("sparsity", pretrain.sparsity, index)
-                if pretrain.sparsity is not None
-                else None,
-                sparsity_cost=per_layer("sparsity_cost", pretrain.sparsity_cost, index),
-                corruption=per_layer("corruption", pretrain.corruption, index),
-                weight=weight,
-                bias=bias,
-                visible_bias=decoder[1]
-                if decoder is not None
-                else extras[f"pretraining.{vertex.name}.visible_bias"],
-                decoder_weight=decoder[0] if decoder is not None else None,
-                chains=extras.get(f"pretraining.{vertex.name}.chains"),
-            )
+        settings: dict[str, Any] = {
+            "visible": _visible_units(model, vertex, method, dataset),
+            "hidden": HIDDEN_UNITS.get(vertex.layer.activation, "rectified"),
+            "sparsity": None,
+        } | {key: values[index % len(values)] for key, values in per_layer.items()}
+        stage = PretrainingStage(
+            vertex=vertex_index,
+            activation=vertex.layer.activation,
+            method=method,
+            weight=weight,
+            bias=bias,
+            visible_bias=visible_bias,
+            decoder_weight=decoder_weight,
+            chains=extras.get(f"pretraining.{vertex.name}.chains"),
+            **settings,
         )
+        if vertex.sources[0].vertex == INPUT_VERTEX and stage.visible in UNIT_INTERVAL_TYPES:
+            _check_range(stage.visible, dataset)
+        stages.append(stage)
     return stages
 
 

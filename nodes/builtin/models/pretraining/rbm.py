@@ -9,6 +9,7 @@ from nodes.builtin.models.pretraining.step import (
     StepContext,
     chain_rows,
     copy_decoder_gradient,
+    split_rows,
 )
 from nodes.builtin.models.pretraining.units import mean, sample
 from paramserver.base.spans import Span
@@ -61,8 +62,8 @@ class Rbm:
         chains = len(chain_span)
         visible = self._visible.view(0, (rows + chains, stage.inputs))
         hidden = self._hidden.view(0, (rows + chains, stage.units))
-        v_data, v_model = _split_rows(visible, rows)
-        h_data, h_model = _split_rows(hidden, rows)
+        v_data, v_model = split_rows(visible, rows)
+        h_data, h_model = split_rows(hidden, rows)
 
         affine(engine, step.x, v_data)
         preactivation = self._hidden_input(step, v_data)
@@ -79,7 +80,7 @@ class Rbm:
         self._enqueue_pseudo_likelihood(step, v_data)
 
         if stage.chains is None:
-            self._gibbs_steps(step, state, v_model, h_model, step.rng_state, first_sampled=True)
+            self._gibbs_steps(step, state, v_model, h_model)
         else:
             offset = stage.chains.offset + chain_span.start * stage.units
             stored, update = (
@@ -89,71 +90,51 @@ class Rbm:
             # The stored chains are updated by subtraction, so they may have rounding errors.
             binary = stage.hidden in ("binary", "softmax")
             (binarize if binary else affine)(engine, stored, state)
-            self._gibbs_steps(
-                step, state, v_model, h_model, step.chain_rng_state, first_sampled=False
-            )
+            self._gibbs_steps(step, state, v_model, h_model)
             difference(engine, stored, state, update, factor=float(step.share.examples))
         self._enqueue_gradients(step, visible, hidden)
         copy_decoder_gradient(engine, stage, step.gradient)
 
     def _hidden_input(self, step: StepContext, visible: Array) -> Array:
         """Enqueue and return the hidden units' pre-activations, given the visible units."""
-        stage, rows = self._stage, visible.shape[0]
-        weight = stage.weight.view(step.weights)
-        bias = stage.bias.view(step.weights)
-        preactivation = self._hidden_preactivation.view(0, (rows, stage.units))
+        weight, bias, _ = self._stage.views(step.weights)
+        preactivation = self._hidden_preactivation.view(0, (visible.shape[0], self._stage.units))
         self._engine.matmul(visible, weight, preactivation, Epilogue(bias))
         return preactivation
 
     def _visible_input(self, step: StepContext, hidden: Array) -> Array:
         """Enqueue and return the visible units' pre-activations, given the hidden units."""
-        stage, rows = self._stage, hidden.shape[0]
-        weight = stage.weight.view(step.weights)
-        bias = stage.visible_bias.view(step.weights)
-        preactivation = self._visible_preactivation.view(0, (rows, stage.inputs))
+        weight, _, bias = self._stage.views(step.weights)
+        preactivation = self._visible_preactivation.view(0, (hidden.shape[0], self._stage.inputs))
         self._engine.matmul(hidden, weight, preactivation, Epilogue(bias), layout="nt")
         return preactivation
 
-    def _gibbs_steps(
-        self,
-        step: StepContext,
-        state: Array,
-        v_model: Array,
-        h_model: Array,
-        rng_state: Array,
-        *,
-        first_sampled: bool,
-    ) -> None:
+    def _gibbs_steps(self, step: StepContext, state: Array, v_model: Array, h_model: Array) -> None:
         """Enqueue k Gibbs steps from the hidden `state`, which persistent chains update in place.
 
-        `v_model` receives the final visible samples, and `h_model` the final hidden means. If
-        `first_sampled`, `v_model` already holds the first step's visible samples.
+        `v_model` receives the final visible samples, and `h_model` the final hidden means. Unless the
+        chains are persistent, `v_model` already holds the first step's visible samples.
         """
-        engine, stage = self._engine, self._stage
+        engine, stage, persistent = self._engine, self._stage, self._stage.chains is not None
+        rng_state = step.chain_rng_state if persistent else step.rng_state
         for i in range(stage.k):
             stream_id = FIRST_STREAM_ID + 1 + 2 * i
-            if i or not first_sampled:
-                sample(
-                    engine,
-                    stage.visible,
-                    self._visible_input(step, state),
-                    v_model,
-                    rng_state,
-                    stream_id,
-                )
+            if i or persistent:
+                preactivation = self._visible_input(step, state)
+                sample(engine, stage.visible, preactivation, v_model, rng_state, stream_id)
             preactivation = self._hidden_input(step, v_model)
             if i == stage.k - 1:
                 mean(engine, stage.hidden, preactivation, h_model)
-            if i < stage.k - 1 or stage.chains is not None:
+            if i < stage.k - 1 or persistent:
                 sample(engine, stage.hidden, preactivation, state, rng_state, stream_id + 1)
 
     def _enqueue_gradients(self, step: StepContext, visible: Array, hidden: Array) -> None:
         """Enqueue the weight and bias gradients: the negative phase minus the positive phase."""
         engine, stage, rows = self._engine, self._stage, step.x.shape[0]
-        v_data, v_model = _split_rows(visible, rows)
-        h_data, h_model = _split_rows(hidden, rows)
+        v_data, v_model = split_rows(visible, rows)
+        h_data, h_model = split_rows(hidden, rows)
         chain_weight = rows / v_model.shape[0]  # equal total weight for both phases
-        bias = stage.bias.view(step.gradient)
+        grad_weight, bias, grad_visible = stage.views(step.gradient)
         if stage.sparsity is not None:
             # The gradient, with respect to the pre-activations, of the cross-entropy between the
             # sparsity target and the mean activation (Hinton 2010, "A practical guide to training
@@ -166,10 +147,8 @@ class Rbm:
             add_row(engine, h_data, bias, h_data)
         if chain_weight != 1:
             affine(engine, h_model, h_model, scale=chain_weight)
-        grad_weight = stage.weight.view(step.gradient)
         engine.matmul(visible, hidden, grad_weight, layout="tn", column_sums=bias)
 
-        grad_visible = stage.visible_bias.view(step.gradient)
         column_sum(engine, v_model, grad_visible)
         affine(engine, grad_visible, grad_visible, scale=chain_weight)
         column_sum(engine, v_data, self._sum)
@@ -184,15 +163,8 @@ class Rbm:
             return
         bits = self._scratch.view(0, v_data.shape)
         binarize(engine, v_data, bits)
-        weight = stage.weight.view(step.weights)
-        bias = stage.visible_bias.view(step.weights)
+        weight, _, bias = stage.views(step.weights)
         energies = self._energies.view(0, (rows,))
         preactivation = self._hidden_input(step, bits)
         pseudo_likelihood(engine, bits, preactivation, weight, bias, step.rng_state, energies)
         column_sum(engine, energies.view(0, (rows, 1)), sums)
-
-
-def _split_rows(matrix: Array, rows: int) -> tuple[Array, Array]:
-    """Return views of the first `rows` rows of a matrix and of the remaining rows."""
-    count, columns = matrix.shape
-    return matrix.view(0, (rows, columns)), matrix.view(rows * columns, (count - rows, columns))

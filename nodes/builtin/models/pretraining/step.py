@@ -65,14 +65,11 @@ class ReconstructionLoss:
         Binary units use cross-entropy, and all others use the squared error of their mean, which
         overwrites `preactivation`. Both are summed over the features.
         """
-        engine, scale = self._engine, float(self._inputs)
-        if self._units == "binary":
-            losses.binary_cross_entropy(
-                engine, preactivation, x, grad, stats, self._work, weight=scale
-            )
-            return
-        mean(engine, self._units, preactivation, preactivation)
-        losses.mean_squared_error(engine, preactivation, x, grad, stats, self._work, weight=scale)
+        loss = losses.binary_cross_entropy
+        if self._units != "binary":
+            loss = losses.mean_squared_error
+            mean(self._engine, self._units, preactivation, preactivation)
+        loss(self._engine, preactivation, x, grad, stats, self._work, weight=float(self._inputs))
 
 
 def copy_decoder_gradient(engine: Engine, stage: PretrainingStage, gradient: Array) -> None:
@@ -86,3 +83,9 @@ def copy_decoder_gradient(engine: Engine, stage: PretrainingStage, gradient: Arr
     (inputs, units), decoder_weight = stage.weight.shape, stage.decoder_weight
     grad = gradient.view(stage.weight.offset, (1, inputs, units))
     transpose(engine, grad, gradient.view(decoder_weight.offset, (1, units, inputs)))
+
+
+def split_rows(matrix: Array, rows: int) -> tuple[Array, Array]:
+    """Return views of the first `rows` rows of a matrix and of the remaining rows."""
+    count, columns = matrix.shape
+    return matrix.view(0, (rows, columns)), matrix.view(rows * columns, (count - rows, columns))

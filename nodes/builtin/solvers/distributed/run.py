@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -191,17 +190,10 @@ class RecipeSolver:
     def _l2_mask(self) -> Floats:
         """Return a vector that marks the elements to which the L2 penalty applies.
 
-        It is 1 for trainable weights, and 0 for biases and non-trainable state.
+        It is 0 for biases and 1 for all other weights. `check_solver` has rejected any model with
+        tensors that are not trained.
         """
-        found = np.zeros(self._spec.table.size, np.float32)
-        for start, stop in self._spans():
-            found[start:stop] = 1
-        return found
-
-    def _spans(self) -> Iterator[tuple[int, int]]:
-        model = self._model
-        for tensor in model.layout:
-            if tensor.offset < model.size - model.state and not tensor.name.endswith(
-                UNPENALIZED_SUFFIX
-            ):
-                yield tensor.offset, tensor.offset + math.prod(tensor.shape)
+        mask = np.zeros(self._spec.table.size, np.float32)
+        for tensor in self._model.layout:
+            mask[tensor.span] = not tensor.name.endswith(UNPENALIZED_SUFFIX)
+        return mask

@@ -14,7 +14,7 @@ from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.forward import EngineForward, HostForward
-from nodes.builtin.models.layer_config import ALLOWED_KEYS, SPARSE_TYPES
+from nodes.builtin.models.layer_config import LAYER_KEYS, SPARSE_TYPES
 from nodes.builtin.worker.learner import Learner
 from nodes.builtin.worker.options import BatchPosition
 from nodes.errors import ModelError
@@ -276,7 +276,7 @@ def test_models_cover_every_layer_type() -> None:
             yield from types(layer.get("layers", []))
 
     actual = {one for layers in MODELS.values() for one in types(layers)}
-    assert actual == ALLOWED_KEYS.keys() - {"embedding"} - SPARSE_TYPES  # they have their own tests
+    assert actual == LAYER_KEYS.keys() - {"embedding"} - SPARSE_TYPES  # they have their own tests
 
 
 @pytest.mark.parametrize("name", MODELS)

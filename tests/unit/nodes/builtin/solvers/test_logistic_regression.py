@@ -32,9 +32,9 @@ async def passes(function: LogisticRegression, goal: float, method: Method) -> i
     """Return the number of passes until the objective reaches `goal`."""
     vectors = MemoryVectors(np.float32, start=np.zeros(function.size))
     solver = await Solver.start(vectors, Function(vectors, function), method, "start")
-    async for iteration in solver.run(StoppingCriteria()):
-        if iteration.objective <= goal:
-            return iteration.passes
+    async for point in solver.run(StoppingCriteria()):
+        if point.objective <= goal:
+            return solver.passes
     pytest.fail(f"{solver} stopped above {goal}: {solver.stopped}")
 
 

@@ -13,8 +13,8 @@ from scipy.optimize import minimize, rosen, rosen_der
 from nodes.builtin.solvers.conjugate_gradient import ConjugateGradient
 from nodes.builtin.solvers.lbfgs import Lbfgs
 from nodes.builtin.solvers.line_gradient_descent import LineGradientDescent
-from nodes.builtin.solvers.method import Method
-from nodes.builtin.solvers.solver import Iteration, Solver
+from nodes.builtin.solvers.method import Method, Point
+from nodes.builtin.solvers.solver import Solver
 from nodes.builtin.solvers.stopping import StoppingCriteria, StopReason
 from tests.unit.nodes.builtin.solvers.vectors import Array, Function, MemoryVectors
 
@@ -46,7 +46,7 @@ async def solve(
     start: Sequence[float] | Array,
     limits: StoppingCriteria = PRECISE,
     dtype: type[np.floating] = np.float64,
-) -> tuple[Solver, MemoryVectors, list[Iteration]]:
+) -> tuple[Solver, MemoryVectors, list[Point]]:
     vectors = MemoryVectors(dtype, start=start)
     objective = Function(vectors, function)
     solver = await Solver.start(vectors, objective, method(len(start)), "start")
@@ -131,15 +131,11 @@ async def test_each_criterion_stops_a_resumable_run(method: Callable[[int], Meth
     first = solver.point.gradient_norm
     assert [i async for i in solver.run(StoppingCriteria(max_passes=1))] == []
     assert solver.stopped is StopReason.MAX_PASSES
-    async for iteration in solver.run(
-        StoppingCriteria(gradient_tolerance=0, objective_tolerance=1e-2)
-    ):
-        assert iteration.passes == objective.passes
+    async for _ in solver.run(StoppingCriteria(gradient_tolerance=0, objective_tolerance=1e-2)):
+        assert solver.passes == objective.passes
     assert solver.stopped is StopReason.OBJECTIVE_TOLERANCE
-    async for iteration in solver.run(
-        StoppingCriteria(gradient_tolerance=1e-6, objective_tolerance=0)
-    ):
-        assert iteration.passes == objective.passes
+    async for _ in solver.run(StoppingCriteria(gradient_tolerance=1e-6, objective_tolerance=0)):
+        assert solver.passes == objective.passes
     assert solver.stopped is StopReason.GRADIENT_TOLERANCE
     assert solver.point.gradient_norm <= 1e-6 * first
 
