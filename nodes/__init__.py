@@ -1,4 +1,18 @@
-"""Models, datasets and training on top of the parameter server."""
+"""The worker nodes: everything that knows about models, data and machine learning frameworks.
+
+This package trains models on the parameter server. The server itself, with its cluster, shards,
+scheduler and checkpoints, is in `paramserver`, and the OpenCL kernels are in `paramserver_kernels`.
+There are two kinds of workers, whose packages do not import each other.
+
+- `builtin` trains the models that a recipe describes, with this project's own kernels.
+- `frameworks` trains a user's PyTorch or JAX script.
+- `run` has what both kinds share: a run's settings, and starting or joining a cluster. Start reading at
+  `run.session`.
+- `cli` has the subcommands that need any of these packages, such as `paramserver train`.
+- `errors` has the exceptions for invalid data and models.
+
+The names that this module exports are the Python API of the built-in models.
+"""
 
 from __future__ import annotations
 

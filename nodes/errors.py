@@ -1,10 +1,10 @@
-"""Errors that `nodes` adds to the hierarchy in `paramserver.errors`.
+"""The exceptions that `nodes` adds to the hierarchy in `paramserver.errors`.
 
 UserError                 exit code 2
 ├── DataError             a data file is missing, malformed or incompatible
 │   └── EmptySplit        the data has too few rows for a validation split
 ├── ModelError            a model is invalid, or does not match its data
-└── InvalidPoint          a search's values give no valid recipe
+└── InvalidPoint          the values that a search chose for a trial give no valid recipe
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class DataError(UserError):
 
 
 class EmptySplit(DataError):
-    """The fraction `data.validation` of the data is less than one row."""
+    """The validation split would be empty: the fraction `data.validation` is less than one row."""
 
 
 class ModelError(UserError):
@@ -28,4 +28,8 @@ class ModelError(UserError):
 
 
 class InvalidPoint(UserError):
-    """A search's values give no recipe that can be trained and compared. The message names them."""
+    """The values that a search chose for a trial do not give a usable recipe.
+
+    Such a recipe cannot be trained, or its result cannot be compared with those of the other trials.
+    The message names the values.
+    """

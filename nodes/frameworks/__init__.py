@@ -1,1 +1,15 @@
-"""Training scripts written for other frameworks, as the workers of a run."""
+"""Trains a user's PyTorch or JAX script, by making its training loop a worker of a run.
+
+Every worker process executes the whole script. The script's loop iterates over `run.batches()`, which
+yields the microbatches that the run assigns to that worker. This package does not schedule work, move
+weights or recover from failures: `paramserver.training` does that, as it does for the built-in models.
+
+- `worker` executes the script and connects its loop to a peer. Start reading at `worker.loop`.
+- `torch` and `jax` adapt that loop to each framework. Only these two subpackages import a framework.
+- `driver` starts the workers, shows their output, and picks the worker that finishes the script.
+- `description` defines what a worker tells the driver about the script's model, optimizer and data.
+- `task` turns a description into a run specification, and reads and writes the model file.
+- `settings` has the settings of `paramserver run`.
+- `messages` has the requests that workers send to the driver.
+- `step_counts` keeps Adam's step count for parameters that some steps do not use.
+"""

@@ -1,4 +1,8 @@
-"""What a script trains: all that the driver knows about it, and all that its workers must share."""
+"""The description of what a script trains: its model's tensors, its optimizer and its data.
+
+The driver never imports the script, so this description is all that it knows about the script. A worker
+can join a run only if its own description matches the run's.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +24,17 @@ from paramserver.config.spec.slicing import MAX_SLICES
 from paramserver.config.spec.table import Optimizer
 
 ALIGNMENT = 16
-"""Parameters start at multiples of this many elements: 64 bytes, like PyTorch's own allocations."""
+"""The alignment of parameters in the table, in elements.
+
+It amounts to 64 bytes, which is also the alignment of PyTorch's own allocations.
+"""
 MAX_TENSORS = 4096
 ROW_SLICES = 8
 MAX_TABLE_SIZE = 1 << 40
 TOLERANCE = 0.02
 """The relative difference up to which two machines' floating-point examples count as equal."""
 USE_DILOCO = "let the workers run it, with `paramserver run --set mode=diloco`"
-"""The advice for an optimizer that the shards lack."""
+"""The advice that error messages give if the shards do not implement a script's optimizer."""
 
 Name = Annotated[str, Field(max_length=500)]
 Role = Literal["parameter", "buffer", "counter", "constant"]
@@ -37,7 +44,7 @@ class TensorInfo(FrozenModel):
     """One tensor of a model.
 
     Attributes:
-        names: Its names in the model; tied weights have several.
+        names: The tensor's names in the model. Tied weights have several names.
         shape: Its shape.
         dtype: The name of its element type in the script. The table stores float32.
         role: A "parameter" is trained. A "buffer" and an integer "counter" are updated by the
@@ -61,13 +68,16 @@ class TensorInfo(FrozenModel):
 
 
 class Probe(FrozenModel):
-    """The summary of one example. Floats are not hashed, because processors round differently.
+    """A summary of one example, by which workers check that they have the same dataset.
+
+    The example's floats are summarized by two numbers instead of a hash, because different processors
+    may round them differently.
 
     Attributes:
         index: The example's index in the dataset.
-        checksum: The hash of its structure, and of its content other than floats.
-        norm: The Euclidean norm of its floats.
-        projection: Their dot product with a fixed random vector of signs.
+        checksum: The hash of the example's structure and of all its values that are not floats.
+        norm: The Euclidean norm of the example's floats.
+        projection: The dot product of those floats with a fixed random vector of signs.
     """
 
     index: int
@@ -76,7 +86,7 @@ class Probe(FrozenModel):
     projection: float
 
     def matches(self, other: Probe) -> bool:
-        """Return True if both summarize the same example, up to rounding."""
+        """Return True if this probe and ``other`` summarize the same example, up to rounding."""
         error = max(abs(self.norm - other.norm), abs(self.projection - other.projection))
         return self.checksum == other.checksum and error <= TOLERANCE * self.norm
 
@@ -110,7 +120,10 @@ class DataInfo(FrozenModel):
 
 
 class Slot(NamedTuple):
-    """A tensor's place in the table: it starts at ``start``, and zeros pad it up to ``stop``."""
+    """The range of table elements that holds one tensor.
+
+    The tensor's values begin at ``start``, and are followed by zeros for padding up to ``stop``.
+    """
 
     tensor: TensorInfo
     start: int
@@ -128,26 +141,29 @@ def overlapping(slots: Sequence[Slot], span: slice) -> list[int]:
 
 
 class Description(FrozenModel):
-    """A script's model, optimizer and data.
+    """A script's model, optimizer and data, from which the layout of the run's table follows.
 
-    The table holds the parameters, then the buffers and counters, then two elements per parameter
-    if ``counts_steps`` is set; see `nodes.frameworks.step_counts`.
+    The table holds the parameters first, and then the buffers and counters. If ``counts_steps`` is set,
+    it ends with two more elements per parameter, which `nodes.frameworks.step_counts` explains.
 
     Attributes:
         framework: "torch" or "jax".
         tensors: The model's tensors.
-        optimizer: The table's optimizer. A worker's parameter groups override its hyperparameters.
-            None in DiLoCo, where the script's own takes the local steps.
+        optimizer: The optimizer that the shards run. The parameter groups that a worker pushes override
+            its hyperparameters. It is None in DiLoCo, where the script's own optimizer takes the local
+            steps.
         rows: The sparse tables by name. `sparse_tables` adds their seeds.
-        row_slices: The number of the table's slices, if it has sparse tables.
+        row_slices: The number of slices into which the table is split if it has sparse tables.
         counts_steps: True if the table records how many steps each parameter has skipped.
         settings: Further settings on which the workers must agree, such as parameter groups.
         data: The training set.
         validation: The validation set, if any.
         epochs: The number of epochs.
         max_steps: The number of steps after which training ends early, if any.
-        microbatches: Microbatches per step; None means one per worker, and in DiLoCo one.
-        uses_batch_statistics: True if a step's result depends on how it is split.
+        microbatches: The number of microbatches per step. None means one per worker or, in DiLoCo, one
+            per local step.
+        uses_batch_statistics: True if a step's result depends on how the step is split into
+            microbatches, as with batch normalization.
         early_stopping: When to stop before the last epoch.
         seed: Seeds the shuffling and each microbatch's random numbers. The first worker decides it.
     """
@@ -225,7 +241,10 @@ class Description(FrozenModel):
 
     @property
     def step_counts(self) -> slice:
-        """The table elements that count skipped steps; empty without ``counts_steps``."""
+        """The table elements that count skipped steps.
+
+        The slice is empty unless ``counts_steps`` is set.
+        """
         start = self.buffers[-1].stop if self.buffers else self.trainable_size
         return slice(start, start + 2 * len(self.parameters) * self.counts_steps)
 
@@ -235,14 +254,18 @@ class Description(FrozenModel):
         return int(self.step_counts.stop)
 
     def sparse_tables(self) -> dict[str, RowsSpec]:
-        """Return the sparse tables, each with its own seed: equal rows might stay equal for ever."""
+        """Return the specifications of the sparse tables, each with a seed of its own.
+
+        With a shared seed, two tables would start with equal rows, and training might never separate
+        them.
+        """
         return {
             name: rows.model_copy(update={"seed": xxh32_intdigest(f"{self.seed} {name}".encode())})
             for name, rows in self.rows.items()
         }
 
     def first_difference(self, other: Description, resuming: bool = False) -> str | None:
-        """Describe the first thing in which this worker differs from the run; None if there is none.
+        """Describe the first difference between this description and the run's, or return None.
 
         Args:
             other: The run's description.

@@ -1,4 +1,8 @@
-"""Messages from a script's workers to their driver. Kinds 244 to 247, 252 and 253. None has code."""
+"""The requests that a script's workers send to their driver, and the replies.
+
+They have the message kinds 244 to 247, 252 and 253. No message carries code: each worker reads the
+script from its own file system.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,8 @@ class ScriptEnd(NamedTuple):
     """How a worker's script ended.
 
     Attributes:
-        exit_code: 0 after the code that follows the loop; 2 for a mistake that a restart repeats.
+        exit_code: The process's exit code. It is 0 if the code after the loop completed, and 2 for a
+            mistake that would recur after a restart.
         error: What went wrong, in one line.
         traceback: The traceback of the exception that ended it, if any.
     """
@@ -42,15 +47,16 @@ class ScriptEnd(NamedTuple):
 
 @message(245)
 class ScriptDirective:
-    """Reply to `ReportScript`.
+    """The driver's reply to `ReportScript`, which tells the worker what to do next.
 
     Attributes:
         run: The run's name.
         action: "wait" until further notice, "train", "finish" (fetch the final weights and run the
             code after the loop), or "exit".
-        exit_code: For "exit".
+        exit_code: The code with which the worker must exit, if the action is "exit".
         reason: Why the worker must exit, unless ``exit_code`` is 0.
-        diloco: True if the script's own optimizer takes local steps. A worker first hears "wait".
+        diloco: True if the script's own optimizer takes local steps. It is set only with the action
+            "wait", which every worker receives first.
     """
 
     run: str
@@ -62,15 +68,19 @@ class ScriptDirective:
 
 @message(244)
 class ReportScript(RequestMessage[ScriptDirective]):
-    """A worker's periodic report. Once the script is in its loop, the body is its JSON description.
+    """A worker's periodic report to its driver.
+
+    From the time that the script reaches its loop until the driver accepts it, the request's body holds
+    the script's `Description` as JSON.
 
     Attributes:
-        run: The run that it wants to join; None for any.
+        run: The run that the worker wants to join, or None for any run of a script.
         name: Its peer's name.
         incarnation: Its peer's incarnation.
         host: The name of its machine.
         address: Its peer's ``host:port``.
-        first_line: The number of lines before ``lines``, which identifies a repeated report.
+        first_line: The number of lines that the worker has sent before ``lines``. The driver uses it to
+            skip the lines of a repeated report.
         lines: What the script has printed outside its loop.
         status: The incomplete last line, such as the progress bar of a download.
         end: How the script has ended, if it has.
@@ -94,7 +104,7 @@ class FinalWeights:
 
 @message(246)
 class FetchFinalWeights(RequestMessage[FinalWeights]):
-    """Read ``count`` elements of a finished run's weights, from ``start`` on."""
+    """Read ``count`` elements of a finished run's weights, beginning at element ``start``."""
 
     start: Annotated[int, Field(ge=0)]
     count: Annotated[int, Field(gt=0, le=MAX_WEIGHTS_PER_FETCH)]
@@ -108,8 +118,8 @@ class ModelFilePart:
         path: The file's absolute path on the driver's machine.
         size: Its size in bytes.
         inode: Its inode number.
-        modified: Its modification time in nanoseconds. With the other two, it tells a worker whether
-            it sees the same file at that path.
+        modified: Its modification time in nanoseconds. A worker compares the size, the inode and this
+            time to find out whether it sees the same file at that path.
     """
 
     path: Text
@@ -120,7 +130,10 @@ class ModelFilePart:
 
 @message(252)
 class FetchModelFile(RequestMessage[ModelFilePart]):
-    """Read ``count`` bytes of a finished run's model file, for its rows, from ``start`` on."""
+    """Read ``count`` bytes of a finished run's model file, beginning at byte ``start``.
+
+    The worker that finishes the script needs this file for the rows of the sparse tables.
+    """
 
     start: Annotated[int, Field(ge=0)]
     count: Annotated[int, Field(ge=0, le=MAX_BYTES_PER_FETCH)]

@@ -1,4 +1,4 @@
-"""The settings of a script's run: all but what the script itself decides."""
+"""The settings of ``paramserver run``. The model, optimizer and data come from the script instead."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ from paramserver.config.sections import field_error
 from paramserver.errors import BadCheckpoint
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")
-"""The keys of ``cluster`` that open a script's run to other machines, which no checkpoint may do."""
+"""The keys of ``cluster`` that can open a script's run to other machines.
+
+They are never restored from a checkpoint, so that only the user's own options can open a run.
+"""
 
 
 class ScriptConfig(RunSettings):
     """The settings of ``paramserver run``. The sections are those of a recipe.
 
     Attributes:
-        mode: `"gradient"`: the shards run the script's optimizer, in BSP. `"diloco"`: each worker runs
-            it, and the shards merge the workers' changes in rounds.
+        mode: With `"gradient"`, the shards run the script's optimizer, in BSP. With `"diloco"`, each
+            worker runs the optimizer, and the shards merge the workers' changes in rounds.
         train: Microbatches, local steps, compression and restarts.
         diloco: The outer optimizer and the rounds of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
         launch: The cluster manager that starts the peers, and their resources.
-        device: The device on which the shards apply updates, by default the CPU; and each worker's
-            `cores`.
+        device: The device on which the shards apply updates, which is the CPU by default, and each
+            worker's `cores`.
         status: The status page.
         checkpoint: The checkpoint interval and retention.
         tracking: TensorBoard and MLflow.
@@ -52,10 +55,13 @@ class ScriptConfig(RunSettings):
 def load_script_config(
     sets: Sequence[str], flags: Mapping[str, object], checkpoint: Checkpoint | None = None
 ) -> ScriptConfig:
-    """Return the settings from the command line and the environment, over those of a checkpoint.
+    """Return the settings of a script's run, from the command line and the environment.
+
+    When a run resumes, these override the settings that are stored in its checkpoint.
 
     Raises:
-        ConfigurationError: They are invalid, or differ from the checkpoint's in a key that must stay.
+        ConfigurationError: The settings are invalid, or change a key that must keep the checkpoint's
+            value.
         BadCheckpoint: The checkpoint is corrupt, or is not that of a script.
     """
     if checkpoint is None:
@@ -69,7 +75,10 @@ def load_script_config(
 
 
 def stored_script_config(checkpoint: Checkpoint) -> ScriptConfig:
-    """Return a checkpoint's own settings; see `load_script_config` for the errors."""
+    """Return the settings that are stored in a checkpoint.
+
+    The errors are as in `load_script_config`.
+    """
     if not checkpoint.spec.runs_script:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory} is not a script's: use `paramserver train --resume`"

@@ -1,4 +1,4 @@
-"""The `Task` of a script. The driver knows only its description, and imports no framework."""
+"""The `Task` of a script. It is built from the script's description, and imports no framework."""
 
 from __future__ import annotations
 
@@ -30,26 +30,27 @@ if TYPE_CHECKING:
     from paramserver.training.context import PeerContext
 
 SKIPPED_KEY = "skipped_steps"
-"""The metadata entry with the number of steps in which each parameter had no gradient."""
+"""The model file's metadata key for the number of steps in which each parameter had no gradient."""
 
 
 def description_of(spec: RunSpec) -> Description:
     """Return the description in the specification of a script's run.
 
     Raises:
-        InvalidDocument: It has none, or a malformed one.
+        InvalidDocument: The specification has no description, or a malformed one.
     """
     return parse_strict(Description, spec.recipe.get("description"))
 
 
 class ScriptTask:
-    """Trains what a script has described; implements `paramserver.training.task.Task`.
+    """The task that trains what a script has described. It implements `paramserver.training.task.Task`.
 
-    The model file is a plain safetensors file with the model's own names: float32 master weights,
-    buffers, and int64 counters. It lacks the frozen tensors. The driver adds the sparse tables.
+    The model file is a plain safetensors file that uses the model's own tensor names. It holds the
+    float32 master weights, the buffers and the int64 counters, but no frozen tensors. The driver adds
+    the sparse tables to it.
 
     Args:
-        description: From the first worker.
+        description: The description that the first worker sent.
         settings: The run's settings.
         microbatches: Fixes the number of microbatches per step, in place of ``train.microbatches``.
         standalone: True if the script has started the run itself. Its settings for the cluster and the
@@ -128,7 +129,11 @@ class ScriptTask:
         )
 
     def explain_worker_limit(self, workers: int) -> str | None:
-        """Say why only the first ``workers`` can compute, if the user has not chosen that limit."""
+        """Return a note that workers beyond the first ``workers`` would be idle, or None.
+
+        A model with batch statistics keeps the number of microbatches with which its run started. The
+        note is not needed if the user chose that number.
+        """
         script = self.description
         chosen = script.microbatches or self._microbatches
         if not script.uses_batch_statistics or chosen or self._settings.mode == "diloco":
@@ -140,7 +145,7 @@ class ScriptTask:
         )
 
     def blobs(self) -> Mapping[str, Path]:
-        """Return no files: each worker loads its own data."""
+        """Return no files, because each worker loads its own data."""
         return {}
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
@@ -178,12 +183,12 @@ class ScriptTask:
         return self.description.parameters + self.description.buffers
 
     def has_diverged(self, weights: Floats) -> bool:
-        """Return False: the driver cannot run the model."""
+        """Return False, because the driver cannot run the model to check it."""
         return False
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
-        """Return nothing: a script tests its model itself, after the loop."""
+        """Return an empty report, because a script tests its model itself after the loop."""
         return {}
 
     def solver(self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
-        """Return None: the shards run the optimizer."""
+        """Return None, because scripts are never trained with a solver."""

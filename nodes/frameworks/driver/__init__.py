@@ -1,1 +1,9 @@
-"""The driver of a run whose workers run a training script. It never imports the script."""
+"""The driver of a run whose workers execute a training script.
+
+The driver never imports the script or its framework. It learns what the script trains from the workers'
+reports. Starting the cluster and driving the run are inherited from `nodes.run.session`.
+
+- `session` leads a run from the start of its workers to the end of the script. Start reading there.
+- `service` answers the workers' requests, and waits for the workers before and after training.
+- `roster` tracks the state of each worker, and decides what the worker must do next. It does no I/O.
+"""

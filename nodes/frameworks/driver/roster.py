@@ -1,4 +1,4 @@
-"""What the driver knows about a script's workers, and what it tells each of them. No I/O."""
+"""Tracks the state of a script's workers, and decides what each must do next. It does no I/O."""
 
 from __future__ import annotations
 
@@ -13,31 +13,32 @@ from paramserver.peer.launch.supervisor import Verdict
 from paramserver.scheduler.run_document import RunDocument
 
 MAX_FAILURES = 3
-"""Consecutive exceptions after which a worker is no longer restarted."""
+"""The number of consecutive exceptions after which a worker is no longer restarted."""
 HEALTHY_AFTER = 600.0
-"""Seconds of training after which a worker's exception no longer counts as consecutive."""
+"""The seconds for which a worker must train before its count of consecutive exceptions is reset."""
 RECENT = 3.0
-"""Seconds within which a live worker reports."""
+"""A worker counts as live if it has reported within this many seconds."""
 MAX_WORKERS = 4096
 MAX_KEPT_LINES = 200
-"""Lines of each starting worker that are kept, to be shown if it fails."""
+"""The number of output lines that are kept for each worker, to be shown if it fails to start."""
 
 
 @dataclass(slots=True)
 class ScriptWorker:
-    """One process that runs the script. Times are in seconds.
+    """The driver's record of one process that executes the script. Times are in seconds.
 
     Attributes:
-        report: Its latest report.
-        seen_at: When that arrived.
-        lines: The number of its lines that have arrived.
-        unshown: Its last lines, unless they were shown.
-        accepted_at: When it reached its loop with the run's description, or None.
+        report: The worker's latest report.
+        seen_at: The time at which that report arrived.
+        lines: The number of output lines that have arrived from the worker.
+        unshown: The worker's latest output lines that the user has not been shown.
+        accepted_at: The time at which the worker reached its loop with a description that matches the
+            run's, or None if it has not done so yet.
         accepted_step: The run's step at that time.
         worked: True once it has contributed to a step.
-        dismissal: Why it must exit, if it must.
+        dismissal: The reason why the worker must exit, or None if it may continue.
         gone: True once it has ended, was told to exit, or is presumed dead.
-        final: True if a restart would not help.
+        final: True if the worker must not be restarted, because that would not help.
     """
 
     report: ReportScript
@@ -53,7 +54,7 @@ class ScriptWorker:
 
 
 class Roster:
-    """The workers of one run's script.
+    """The state of all workers that execute the script of one run.
 
     Args:
         run: The run's name.
@@ -63,13 +64,13 @@ class Roster:
         diloco: True if the run's mode is "diloco".
 
     Attributes:
-        workers: The latest process of each name.
-        description: What the run trains, once a worker has said so.
-        messages: Lines for the user, which the caller takes.
-        error: Why the run must fail, if it must.
+        workers: The most recently started process for each worker name.
+        description: What the run trains, or None until a launched worker has described it.
+        messages: The lines to show to the user. The caller removes those that it has shown.
+        error: The error with which the run must fail, or None.
         last_failure: The latest error of a launched worker.
         finisher: The worker that runs the code after the loop.
-        completed: True once it has done so.
+        completed: True once the finisher has completed that code.
     """
 
     def __init__(
@@ -128,7 +129,10 @@ class Roster:
         return ScriptDirective(self._run, "exit", end.exit_code, end.error)
 
     def _find(self, report: ReportScript, now: float) -> ScriptWorker | None:
-        """Return the state of a report's process; None if a later one has its name."""
+        """Return the record of the process that sent a report, creating the record if necessary.
+
+        The result is None if a later process with the same name has replaced the sender.
+        """
         old = self.workers.get(report.name)
         if old is not None and old.report.incarnation == report.incarnation:
             return old
@@ -147,7 +151,11 @@ class Roster:
         return worker
 
     def _record_lines(self, worker: ScriptWorker) -> None:
-        """Show the lines of the finisher, and before training those of the first worker that prints."""
+        """Queue a worker's new output lines for the user, or keep them in case the worker fails.
+
+        All workers print much the same, so the user sees only one of them. Before training, that is the
+        first launched worker that prints anything. After training, it is the finisher.
+        """
         report = worker.report
         lines = report.lines[max(worker.lines - report.first_line, 0) :]
         worker.lines = max(worker.lines, report.first_line + len(report.lines))
@@ -160,7 +168,11 @@ class Roster:
             worker.unshown.extend(lines)
 
     def _is_own(self, worker: ScriptWorker) -> bool:
-        """Return True if the run depends on a worker; a mistake in one started by hand is harmless."""
+        """Return True if the driver launched this worker.
+
+        An error in a launched worker can fail the run. An error in a worker that was started by hand
+        only removes that worker.
+        """
         return worker.report.name in self._launched
 
     def _record_description(
@@ -168,7 +180,7 @@ class Roster:
     ) -> None:
         known, resuming = self.description or self._saved, self.description is None
         if self.description is None and not self._is_own(worker):
-            return  # it asks again
+            return  # the worker sends its description again with its next report
         difference = description.first_difference(known, resuming) if known is not None else None
         if difference is None:
             self.description = self.description or description
@@ -199,7 +211,7 @@ class Roster:
         if own and worker.accepted_at is None:
             self.messages += [line for line in worker.unshown if line not in self._shown]
             self._shown.extend(worker.unshown)
-        # Its frames identify an exception, whose message may differ each time.
+        # Each traceback is shown once. Only the frames are compared, because the message may vary.
         frames = [line for line in end.traceback.splitlines() if line.startswith('  File "')]
         if end.traceback and (key := "\n".join(frames)) not in self._tracebacks:
             self._tracebacks.append(key)
@@ -237,10 +249,12 @@ class Roster:
                 worker.worked |= current and run["steps"] > worker.accepted_step
 
     def review(self, name: str) -> Verdict | None:
-        """Judge a launched peer that has exited; any thread may call this.
+        """Tell the supervisor how to treat a launched peer that has exited. Any thread may call this.
 
         Returns:
-            None for a shard, and for a worker that did not reach its loop before the run started.
+            "final" if the peer must not be restarted. Otherwise, "healthy" if the worker contributed to
+            a step, and "crashed" if it did not. The result is None for a shard, and for a worker that
+            exited before it reached its loop while the run had not started.
         """
         worker = self.workers.get(name)
         if self._dismissal is not None or (worker is not None and worker.final):
@@ -254,7 +268,7 @@ class Roster:
         return "healthy" if worked else "crashed"
 
     def live(self, now: float, within: float = RECENT) -> list[ScriptWorker]:
-        """Return the workers that have not ended, and have reported ``within`` these seconds."""
+        """Return the workers that have not ended, and have reported in the last ``within`` seconds."""
         return [one for one in self.workers.values() if not one.gone and now - one.seen_at < within]
 
     @property
@@ -266,9 +280,10 @@ class Roster:
         )
 
     def choose_finisher(self, now: float) -> bool:
-        """Pick the worker that runs the code after the loop, if none does; return True if it is new.
+        """Pick the worker that runs the code after the loop, unless one has been picked already.
 
-        Files that it writes are most useful on the driver's machine.
+        A worker on the driver's machine is preferred, because the files that the script writes are most
+        useful there. The method returns True if this call picked a worker.
         """
         ready = [one for one in self.live(now) if one.accepted_at is not None]
         if self.finisher is not None or not ready:
@@ -280,7 +295,7 @@ class Roster:
         return True
 
     def presume_dead(self, worker: ScriptWorker, reason: str) -> None:
-        """Give up on a process. If it reports again, it is told to exit."""
+        """Treat a worker as dead. If it reports again after all, it is told to exit."""
         if not worker.gone:
             worker.gone = True
             worker.dismissal = ScriptEnd(
@@ -293,5 +308,5 @@ class Roster:
                 )
 
     def dismiss(self, end: ScriptEnd) -> None:
-        """Tell all workers to exit, from now on."""
+        """Answer every further report of any worker with the directive to exit."""
         self._dismissal = self._dismissal or end

@@ -1,4 +1,4 @@
-"""Serves a script's workers, and waits for them before and after training."""
+"""Answers the requests of a script's workers, and waits for the workers before and after training."""
 
 from __future__ import annotations
 
@@ -35,22 +35,25 @@ from paramserver.rpc.requests import Request, Response, byte_view, collect_handl
 
 CHECK_INTERVAL = 0.1
 FIRST_NOTICE_AFTER, NOTICE_INTERVAL = 10.0, 30.0
-"""Seconds until the first notice about a slow script, and between further ones."""
+"""Seconds until the first notice that a script is slow to reach its loop, and between such notices."""
 EXIT_TIMEOUT = 30.0
-"""Seconds for which Python may shut down after a script has ended, and flush its files."""
+"""The seconds for which the driver waits for the finisher's process to exit after its script ends.
+
+Python needs that time to shut down and to flush the script's files.
+"""
 _STYLES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class ScriptService:
-    """The driver's side of a script's workers.
+    """The driver's RPC service for the workers that execute a script.
 
     Args:
-        roster: Their state.
+        roster: The state of the workers.
         run: The run's name.
         peer: The driver's running peer, which gets this service's handlers.
         supervisor: Restarts the launched workers.
-        launched: Their names.
-        show: Writes a line for the user; may block.
+        launched: The names of the launched workers.
+        show: Writes a line for the user. It may block.
 
     Attributes:
         changes: Notified after each report.
@@ -105,7 +108,7 @@ class ScriptService:
         return await asyncio.to_thread(_read_part, self._model_file, request.message)
 
     def _record_fetch(self) -> None:
-        """Count a download as a heartbeat: the worker does not report meanwhile."""
+        """Count a download as a heartbeat, because the finisher sends no reports while it downloads."""
         if (finisher := self._roster.finisher) is not None:
             finisher.seen_at = self._now()
 
@@ -136,7 +139,10 @@ class ScriptService:
         await self._flush()
 
     async def wait_for_description(self, workers: int) -> Description:
-        """Wait until this many workers have reached their loop, for as long as they live.
+        """Wait until ``workers`` launched workers are in their loop, and return the description.
+
+        The wait has no time limit as long as the workers are alive, because a script may take long to
+        load its data.
 
         Raises:
             ParamserverError: A worker or a shard failed, or two workers differ.
@@ -163,11 +169,13 @@ class ScriptService:
     async def finish(
         self, weights: Floats, model_file: Path, on_chosen: Callable[[str], None]
     ) -> None:
-        """Let one worker run the code after the loop, and wait for as long as it lives.
+        """Let one worker run the code after the loop, and wait until that code has completed.
+
+        If the worker dies or stops reporting, another worker takes over.
 
         Args:
             weights: The final weights, float32 [table size].
-            model_file: The final model, which has the rows.
+            model_file: The final model file, from which the worker reads the rows of sparse tables.
             on_chosen: Called with the name of that worker, and of each one that takes over.
 
         Raises:
@@ -203,7 +211,7 @@ class ScriptService:
             await self._pause()
 
     async def dismiss(self, end: ScriptEnd) -> None:
-        """Tell the workers to exit, and wait briefly until all have heard that."""
+        """Tell the workers to exit, and wait briefly until all have received that directive."""
         roster = self._roster
         roster.dismiss(end)
         await self.changes.until(lambda: not roster.live(self._now()), LEAVE_TIMEOUT)

@@ -1,4 +1,4 @@
-"""One run of a script, from starting its workers to the end of the code after its loop."""
+"""Leads one run of a script, from the start of its workers to the end of the code after its loop."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 class ScriptSession(Session[ScriptTask]):
-    """The run of a script; see `Session` for the arguments."""
+    """The driver's session for the run of a script. The arguments are those of `Session`."""
 
     def prepare(
         self,
@@ -54,21 +54,23 @@ class ScriptSession(Session[ScriptTask]):
         show: Callable[[Line], None],
         parent: int | None = None,
     ) -> None:
-        """Check the checkpoint, and connect to the launcher. Blocks.
+        """Validate the checkpoint and the settings, and connect to the launcher. This method blocks.
 
         Args:
             config: The run's settings.
             script: The script's path and arguments.
             show: Writes one of the script's lines, or a traceback, for the user; may block.
-            parent: If the parent process is the only worker, the pipe on which it awaits the run's
-                address and secret; see `nodes.frameworks.worker.standalone`.
+            parent: If this process's parent is the only worker, the file descriptor of the pipe on
+                which the parent waits for the run's address and secret. See
+                `nodes.frameworks.worker.standalone`.
 
         Raises:
             UserError: The script does not exist, or the checkpoint is corrupt.
             NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
         self._config, self._script, self._show, self._parent = config, script, show, parent
-        elsewhere = parent is not None or config.launch.on == "kubernetes"  # a notebook, an image
+        # The script need not be a local file: the parent may be a notebook, and a pod has its image.
+        elsewhere = parent is not None or config.launch.on == "kubernetes"
         if not elsewhere and not os.path.isfile(script[0]):
             raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
         self._saved = self._saved_description()
@@ -146,7 +148,7 @@ class ScriptSession(Session[ScriptTask]):
                     if result.status == "done":
                         await self._finish(plan.task, service)
                 except ParamserverError as error:
-                    if not isinstance(error, UserError):  # which says it all, without the logs
+                    if not isinstance(error, UserError):  # a UserError is clear without the logs
                         self._directory.keep()
                     raise
                 finally:
@@ -227,7 +229,7 @@ class ScriptSession(Session[ScriptTask]):
         return (*resume_options(self._config, self._join), *to_options(listener))
 
     def _invitation(self, peer: Peer) -> str:
-        """Say where and how another worker can be started."""
+        """Return the text that tells the user where and how to start another worker."""
         cluster, options = self._config.cluster, ["--run", self.result.run]
         shared = self._joined or cluster.secret_file is not None or cluster.insecure
         if shared:
@@ -239,7 +241,10 @@ class ScriptSession(Session[ScriptTask]):
 
     @contextlib.asynccontextmanager
     async def _stopping_on_failure(self, service: ScriptService) -> AsyncIterator[None]:
-        """Stop the run gracefully if its script has failed for good, so that it has a checkpoint."""
+        """Watch for a failure of the script that restarts cannot fix, and raise it from the block.
+
+        If training has started, the run is first stopped gracefully, so that it writes a checkpoint.
+        """
         failures: list[ParamserverError] = []
 
         async def watch() -> None:
@@ -272,7 +277,7 @@ class ScriptSession(Session[ScriptTask]):
             raise failures[0]
 
     async def _finish(self, task: ScriptTask, service: ScriptService) -> None:
-        """Let one worker run the code after the loop. A request to stop cancels that."""
+        """Let one worker run the code after the loop. A request to stop the run cancels the wait."""
         result, self._driver = self.result, None
 
         def on_chosen(name: str) -> None:

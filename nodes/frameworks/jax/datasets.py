@@ -49,7 +49,10 @@ class BatchedDataset:
         return self._source[index]
 
     def describe(self, **batching: Any) -> DataInfo:
-        """Return the dataset's description, with these fields of `DataInfo`."""
+        """Return the dataset's description.
+
+        ``batching`` holds the `DataInfo` fields that the script set.
+        """
 
         def example(index: int) -> object:
             seed_python_and_numpy(index)
@@ -78,7 +81,10 @@ def _is_array(value: Any) -> bool:
 
 
 def _is_list(value: Any) -> bool:
-    """In an example, a list is one array, such as token IDs, and not a pytree of scalars."""
+    """Return True for a list, so that JAX treats it as one leaf instead of as a pytree of scalars.
+
+    A list inside an example, such as a list of token IDs, stands for one array.
+    """
     return isinstance(value, list)
 
 

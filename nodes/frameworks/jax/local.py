@@ -1,4 +1,4 @@
-"""DiLoCo's local steps: an optax transformation or a `paramserver.Optimizer`, run by JAX."""
+"""The optimizers that take DiLoCo's local steps in JAX: optax, or a `paramserver.Optimizer`."""
 
 from __future__ import annotations
 
@@ -17,26 +17,29 @@ SCHEDULE_STATES = {
     *("ScaleByScheduleState", "WeightDecaySchedule", "WrappedScheduleState"),
     *("InjectHyperparamsState", "InjectStatefulHyperparamsState"),
 }
-"""The states of optax whose ``count`` is the argument of a schedule."""
+"""The names of the optax state classes whose field ``count`` is passed to a schedule."""
 SKIPPING_STATES = {"MultiStepsState", "ConditionallyTransformState"}
-"""The states of optax whose inner transformation does not count every step."""
+"""The names of the optax state classes whose inner transformation does not run at every step."""
 
 
 class WeightedMean:
-    """The mean of a step's microbatches, leaf by leaf. That of a single one is exact."""
+    """A running weighted mean of lists of arrays, such as the gradients of a step's microbatches.
+
+    If only one list is added, the mean is that list itself, without any rounding.
+    """
 
     def __init__(self) -> None:
         self._leaves: list[Any] = []
         self._weight = 0.0
 
     def add(self, leaves: list[Any], weight: float) -> None:
-        """Include a microbatch, unless its weight is 0."""
+        """Add one microbatch's arrays to the mean. They are ignored if ``weight`` is 0."""
         if weight:
             first, self._weight = not self._weight, self._weight + weight
             self._leaves = leaves if first else _lerp(self._leaves, leaves, weight / self._weight)
 
     def pop(self) -> list[Any]:
-        """Return the mean, and start over; no leaves if nothing was included."""
+        """Return the mean and reset it. The result is an empty list if nothing was added."""
         leaves, self._leaves, self._weight = self._leaves, [], 0.0
         return leaves
 
@@ -48,18 +51,18 @@ def _lerp(old: list[Any], new: list[Any], share: float) -> list[Any]:
 
 
 def is_transformation(optimizer: object) -> bool:
-    """Return True for an optax ``GradientTransformation``, or anything like one."""
+    """Return True if ``optimizer`` has ``init`` and ``update``, like an optax transformation."""
     return all(callable(getattr(optimizer, name, None)) for name in ("init", "update"))
 
 
 class OptaxOptimizer:
     """An optax transformation and its state.
 
-    Its schedules follow the global step. Its other counts, such as that of Adam's bias correction,
-    belong to this worker's state, and so count its own steps.
+    The transformation's schedules are evaluated at the run's global step. Its other counters, such as
+    the one for Adam's bias correction, count only the steps that this worker has taken.
 
     Attributes:
-        summary: What a script's workers must agree on.
+        summary: A description of the optimizer, which must be the same on all workers.
 
     Raises:
         UserError: A schedule counts something other than steps.
@@ -82,10 +85,10 @@ class OptaxOptimizer:
         self._update = jax.jit(update)
 
     def rate_at(self, step: int) -> None:
-        """Return None: optax does not show its rate."""
+        """Return None, because optax does not expose its learning rate."""
 
     def step(self, params: Any, grads: Any, step: int) -> Any:
-        """Return the parameters after a local step, which is the run's step ``step``."""
+        """Take a local step and return the new parameters. ``step`` is the run's global step."""
         params, self._state = self._update(params, grads, self._state, np.int32(step))
         return params
 
@@ -111,13 +114,13 @@ def _at_step(state: Any, step: Any) -> Any:
 
 
 class BuiltinOptimizer:
-    """A `paramserver.Optimizer` and its state, with the formulas of the shards.
+    """A `paramserver.Optimizer` and its state, computed in JAX with the same formulas as on the shards.
 
     Attributes:
-        summary: What a script's workers must agree on.
+        summary: A description of the optimizer, which must be the same on all workers.
 
     Raises:
-        UserError: It resets its state.
+        UserError: The optimizer sets ``reset_every`` or ``phases``.
     """
 
     def __init__(self, optimizer: Optimizer, params: Any) -> None:
@@ -137,7 +140,7 @@ class BuiltinOptimizer:
         return self._optimizer.rate_at(step)
 
     def step(self, params: Any, grads: Any, step: int) -> Any:
-        """Return the parameters after a local step, which is the run's step ``step``."""
+        """Take a local step and return the new parameters. ``step`` is the run's global step."""
         rate, momentum, _ = self._optimizer.hyperparameters_at(step)
         self._steps += 1
         scalars = coefficients(self._spec, 1.0, rate, self._steps, momentum)
@@ -157,7 +160,10 @@ class BuiltinOptimizer:
         return structure.unflatten([leaf for leaf, _ in new]), [own for _, own in new]
 
     def _update_leaf(self, c: Coefficients, leaf: Any, g: Any, state: Any) -> tuple[Any, Any]:
-        """Mirror `paramserver_kernels.reference.optimizer`."""
+        """Return one leaf's new value and optimizer state, given its gradient ``g``.
+
+        The formulas must match those in `paramserver_kernels.reference.optimizer`.
+        """
         name, w, sqrt = self._optimizer.name, leaf.astype(np.float32), jax.numpy.sqrt
         w, g = (w * c.decay_factor, g) if name == "adamw" else (w, g + w * c.decay)
         g += jax.numpy.sign(w) * c.l1

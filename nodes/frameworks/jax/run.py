@@ -1,4 +1,4 @@
-"""A JAX training loop as a worker of a run."""
+"""`prepare` and `JaxRun`, which turn a JAX training loop into a worker of a run."""
 
 from __future__ import annotations
 
@@ -51,10 +51,11 @@ def prepare(
             keep float32 master weights.
         dataset: An array, or a tuple or dict of arrays, with one row per example; or a list or any
             other object with ``__len__`` and ``__getitem__``.
-        optimizer: What the shards apply once per step, with its schedule and clipping. In the mode
-            "diloco" each worker runs it, and it may also be any optax transformation.
-        batch_size: The number of examples in a whole step, over all workers; in DiLoCo, in one
-            worker's local step.
+        optimizer: The optimizer that the shards apply once per step, with its schedule and clipping. In
+            the mode "diloco" each worker runs the optimizer, which may then also be any optax
+            transformation.
+        batch_size: The number of examples in a whole step, over all workers. In DiLoCo, it is the
+            number of examples in one worker's local step.
         seed: Seeds the shuffling and `JaxRun.key`.
         state: A pytree of floating-point arrays and integer scalars that the forward pass updates,
             such as batch statistics. After a step it is the mean of what the microbatches pushed,
@@ -66,8 +67,9 @@ def prepare(
             fixed number makes the result bit-identical for any number of workers. In DiLoCo, a
             worker accumulates the gradients of that many parts; by default one.
         validation_dataset: The data that is evaluated after each epoch.
-        validation_step: Takes one of its batches, and returns the mean loss under `JaxRun.params`,
-            or a dict with "loss", other means, and optionally their "weight".
+        validation_step: A function that takes a validation batch and returns its mean loss under
+            `JaxRun.params`. It may instead return a dict with "loss", other mean metrics, and
+            optionally their "weight".
         early_stopping: Arguments of `paramserver.config.spec.run.EarlyStoppingSpec`, such as
             ``{"patience": 3}``.
 
@@ -108,7 +110,7 @@ def prepare(
 
 
 class JaxRun(ScriptRun[Any]):
-    """A JAX script's view of its run. Create it with `prepare`.
+    """The object through which a JAX script takes part in its run. Create it with `prepare`.
 
     The loop's body computes one microbatch's gradient at `params`, and passes it to `push`.
     """
@@ -140,16 +142,19 @@ class JaxRun(ScriptRun[Any]):
 
     @property
     def params(self) -> Any:
-        """The parameters: of the current step inside the loop, and the final ones after it.
+        """The parameters of the current step or, after the loop, the final parameters.
 
-        Like any JAX arrays, they never change, and may be kept.
+        Like all JAX arrays they are immutable, so the script may keep them.
         """
         self._params_read = True
         return self._params.value()
 
     @property
     def state(self) -> Any:
-        """The non-trainable state at the start of the current step, or the final one."""
+        """The non-trainable state at the start of the current step.
+
+        After the loop, it is the final state.
+        """
         return self._state.value()["state"]
 
     @property
@@ -160,15 +165,18 @@ class JaxRun(ScriptRun[Any]):
         return random_key(self._batch)
 
     def push(self, loss: Any, grads: Any, *, weight: Any = None, state: Any = None) -> None:
-        """Hand over the current microbatch's gradient. Waits until JAX has computed the loss.
+        """Pass the current microbatch's gradient to the run.
+
+        The method waits until JAX has computed the loss.
 
         Args:
-            loss: A scalar: the mean over the microbatch.
-            grads: Its gradient, with the structure and shapes of `params`. Do not clip it: the
-                optimizer clips the whole step's gradient.
-            weight: What that mean was divided by, if not the number of examples: for example, the
-                number of tokens that are not padding. The step's gradient is then that of the mean
-                over all its tokens. With 0, the loss and the gradient are ignored.
+            loss: The mean loss over the microbatch, as a scalar.
+            grads: The gradient of the loss, with the structure and shapes of `params`. Do not clip it,
+                because the optimizer clips the whole step's gradient.
+            weight: The number by which the summed loss was divided to get the mean, such as the number
+                of tokens that are not padding. It defaults to the number of examples. The step's
+                gradient is the mean of the microbatches' gradients with these weights. With 0, the loss
+                and the gradient are ignored.
             state: The new `state`, if the run has one.
 
         Raises:
@@ -240,7 +248,7 @@ class JaxRun(ScriptRun[Any]):
         self._state.load(weights, self._description.buffers)
 
     def _release_buffers(self) -> None:
-        """Do nothing: no JAX array is a view of a transfer buffer."""
+        """Do nothing, because no JAX array is a view of a transfer buffer."""
 
     def _train(
         self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
@@ -275,7 +283,11 @@ class JaxRun(ScriptRun[Any]):
         self._state.load(weights, self._description.buffers, span)
 
     def _compute(self, sampler: Sampler, batch: Batch, out: Floats | None) -> Iterator[Any]:
-        """Run the loop's body; for this worker's first microbatch, twice."""
+        """Yield a microbatch to the loop's body.
+
+        A worker's first microbatch is yielded twice. If the two losses differ, the loop has state of
+        its own, which other workers would lack.
+        """
         loaded = self._datasets[0].load(sampler.indices(batch), batch.seed)
         spare, self._repeated = None if self._repeated else duplicate(loaded), True
         yield from self._iterate(loaded, batch, out)
@@ -291,7 +303,7 @@ class JaxRun(ScriptRun[Any]):
                 )
 
     def _iterate(self, loaded: Any, batch: Batch, out: Floats | None) -> Iterator[Any]:
-        """Run the loop's body once."""
+        """Yield a loaded batch to the loop's body once, and check that the body called `push`."""
         self._batch, self._out, self._params_read = batch, out, False
         self._weight, self._means = None, {}
         seed_python_and_numpy(batch.compute_seed)
@@ -319,7 +331,10 @@ class JaxRun(ScriptRun[Any]):
 
 
 def random_key(batch: Batch) -> Any:
-    """Return a batch's PRNG key. By default, ``jax.random.key`` would keep only 32 bits of a seed."""
+    """Return the PRNG key of a batch.
+
+    The seed is passed as two 32-bit words, because by default ``jax.random.key`` keeps only 32 bits.
+    """
     return _key_of_words(np.array(divmod(batch.compute_seed, 1 << 32), np.uint32))
 
 

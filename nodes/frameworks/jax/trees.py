@@ -15,11 +15,14 @@ from paramserver.client.values import MAX_EXACT_INTEGER
 from paramserver.errors import UserError
 
 FLOAT_TYPES = ("float32", "bfloat16", "float16")
-"""The types that float32 holds exactly."""
+"""The floating-point types whose values float32 represents exactly."""
 
 
 class Tree:
-    """The parameters or the state: a pytree whose leaves are in the table, named by their paths."""
+    """A pytree whose leaves are stored in the table: a script's parameters, or its state.
+
+    Each leaf is named by its path in the pytree.
+    """
 
     def __init__(self, tree: Any, role: Role) -> None:
         leaves, self._structure = jax.tree.flatten(tree)
@@ -30,11 +33,17 @@ class Tree:
         self._shardings = [leaf.sharding if leaf.committed else None for leaf in self.leaves]
 
     def value(self, leaves: Sequence[Any] | None = None) -> Any:
-        """Return the pytree, or a like one with other leaves."""
+        """Return the pytree.
+
+        If ``leaves`` is given, return a pytree of the same structure with those leaves instead.
+        """
         return jax.tree.unflatten(self._structure, self.leaves if leaves is None else leaves)
 
     def assign(self, leaves: Sequence[Any]) -> None:
-        """Replace the leaves by like ones of any type, which are rounded to the original."""
+        """Replace the leaves by arrays of the same shapes.
+
+        Each array is converted to the dtype of the original leaf.
+        """
         self.leaves = [
             (new.round() if info.role == "counter" else new).astype(info.dtype)
             for info, new in zip(self.infos, leaves, strict=True)
@@ -54,10 +63,11 @@ class Tree:
                 view[...] = values
 
     def load(self, table: Floats, slots: Sequence[Slot], span: slice | None = None) -> None:
-        """Replace the leaves, or those that overlap ``span``, by copies of a table's slots.
+        """Replace all leaves, or those that overlap ``span``, by copies of their slots in ``table``.
 
-        JAX reads NumPy arrays asynchronously, and on the CPU it keeps using the memory of aligned
-        ones. The table will be overwritten, so each leaf gets one copy, which JAX then adopts.
+        JAX reads NumPy arrays asynchronously, and on the CPU it keeps using an aligned array's memory.
+        The table will be overwritten, so JAX must not get a view of it. Each leaf is therefore copied
+        once, into aligned memory that JAX can then keep.
         """
         indices, copies = range(len(slots)) if span is None else overlapping(slots, span), []
         for index in indices:
@@ -72,7 +82,10 @@ class Tree:
             self.leaves[index] = leaf
 
     def leaves_of(self, tree: Any, what: str) -> list[Any]:
-        """Return the leaves of a like tree; ``what`` names it in the `UserError` for another."""
+        """Return the leaves of ``tree``, which must have the same structure and shapes as this pytree.
+
+        Otherwise the method raises a `UserError`, whose message refers to ``tree`` as ``what``.
+        """
         leaves, structure = jax.tree.flatten(tree)
         shapes = [np.shape(leaf) for leaf in leaves]
         if structure == self._structure and shapes == [info.shape for info in self.infos]:
@@ -104,5 +117,5 @@ def _describe_leaf(name: str, leaf: Any, role: Role) -> TensorInfo:
 
 
 def view_of(table: Floats, slot: Slot) -> Floats:
-    """Return a tensor's elements in a table, in its shape."""
+    """Return a view of a tensor's elements in the table, with the tensor's shape."""
     return table[slot.elements].reshape(slot.tensor.shape)

@@ -1,13 +1,14 @@
 """Keeps a model's buffers, such as BatchNorm's running statistics, in the table.
 
-Each microbatch starts from the step's buffers, and pushes a share of how it changed them:
+Every microbatch starts from the buffers as they were at the start of the step. It then pushes its
+change to each buffer, multiplied by a factor that depends on the kind of buffer:
 
-- Running statistics end up as if one process had run the microbatches in order. An exponential
-  average is linear, so microbatch ``i`` of ``k`` has the share ``(1 - momentum) ** (k - 1 - i)``.
-- The changes of an integer counter add up.
-- Any other buffer gets the mean change, weighted by examples.
+- Running statistics end up as if one process had run the microbatches in order. An exponential average
+  is linear, so microbatch ``i`` of ``k`` has the factor ``(1 - momentum) ** (k - 1 - i)``.
+- An integer counter has the factor 1, so the changes of all microbatches add up.
+- Any other buffer gets the mean of the changes, weighted by the microbatches' numbers of examples.
 
-In DiLoCo, a worker's buffers carry over from one microbatch to the next, and rounds average them.
+In DiLoCo, a worker's buffers carry over from one microbatch to the next, and each round averages them.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ RUNNING_STATISTICS = ("running_mean", "running_var")
 
 
 class BufferRef(NamedTuple):
-    """A buffer by its owner and attribute, because a module may replace the tensor."""
+    """A reference to a buffer by its module and attribute name.
+
+    The tensor itself is not stored, because a module may replace it with a new tensor.
+    """
 
     module: Any
     name: str
@@ -74,11 +78,11 @@ class Buffers:
         return self._values
 
     def read(self, table: Floats) -> None:
-        """Copy the buffers into a table, float32 [size]."""
+        """Copy the model's buffers into ``table``, which is float32 [table size]."""
         table[self._elements] = self._gather()
 
     def load(self, table: Floats) -> None:
-        """Overwrite the buffers with those of a table."""
+        """Overwrite the model's buffers with their values in ``table``."""
         if self._refs:
             self._values[:] = table[self._elements]
             self._values[self._counters] = np.rint(self._values[self._counters])
@@ -87,11 +91,11 @@ class Buffers:
             self._before[:] = self._values if self._exact else self._gather()
 
     def overlaps(self, span: slice) -> bool:
-        """Return True if a span of the table has buffers."""
+        """Return True if the table elements ``span`` include any buffer."""
         return bool(self._elements.start < span.stop and span.start < self._elements.stop)
 
     def save(self) -> None:
-        """Copy the buffers, on their device."""
+        """Save a copy of the buffers on their device, for `restore`."""
         self._saved = [tensor.clone() for tensor in self._tensors()]
 
     def restore(self) -> None:
@@ -100,15 +104,17 @@ class Buffers:
             torch._foreach_copy_(self._tensors(), self._saved)
 
     def write_changes(self, out: Floats, examples: int, info: MicrobatchInfo) -> None:
-        """Write a microbatch's share of the changes since `load` into a push, float32 [size].
+        """Write a microbatch's contribution to the buffers into the push ``out``, float32 [table size].
 
-        The shards subtract the sum of the pushes, divided by the step's number of examples.
+        The contribution is the change since `load`, times the factor that the module docstring
+        describes. It is negated and multiplied by the step's number of examples, because the shards
+        divide the sum of the pushes by that number and subtract the result.
         """
         if not self._refs or not examples:
             out[self._elements] = 0
             return
         decrease = self._before - self._gather()
-        count = min(info.microbatches, info.examples)  # the others are empty
+        count = min(info.microbatches, info.examples)  # further microbatches are empty
         later = count - 1 - count * info.microbatch // info.microbatches
         shares = []
         for ref, calls, is_counter in zip(self._refs, self._calls, self._is_counter, strict=True):

@@ -22,12 +22,16 @@ if TYPE_CHECKING:
 
 ROW_OPTIONS = ("init_scale", "admit_after", "max_candidates", "expire_after")
 NEUTRAL_OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False}
-"""Options of ``torch.nn`` that are not implemented, with the values that turn them off."""
+"""The options of ``torch.nn.Embedding`` that are not implemented, with the values that disable them."""
 MODES = ("sum", "mean", "max")
 
 
 class _Rows(torch.autograd.Function):
-    """Makes pulled rows a function of their module's anchor, and passes on their gradient."""
+    """An autograd function that puts pulled rows into the graph.
+
+    Its backward pass hands their gradient to a callback. The rows are not a parameter. The function
+    takes the module's ``anchor`` parameter as an input, so that autograd calls its backward pass.
+    """
 
     @staticmethod
     def forward(ctx: Any, anchor: Any, rows: Floats, backward: Callable[[Floats], None]) -> Any:
@@ -42,7 +46,7 @@ class _Rows(torch.autograd.Function):
 
 
 class RowModule(torch.nn.Module):
-    """What `Embedding` and `EmbeddingBag` have in common; see `Embedding` for the arguments.
+    """The base class of `Embedding` and `EmbeddingBag`. `Embedding` describes the arguments.
 
     Attributes:
         embedding_dim: The number of weights in a row.
@@ -50,7 +54,7 @@ class RowModule(torch.nn.Module):
         spec: The sparse table's settings. A run derives its seed from the module's name.
         anchor: An empty parameter that stands for the rows in ``parameters()``. It has the device
             and the type of the output, and ``requires_grad_(False)`` freezes the rows.
-        source: Where the rows are now.
+        source: The object from which the module currently reads its rows.
     """
 
     def __init__(
@@ -75,7 +79,7 @@ class RowModule(torch.nn.Module):
                 f"{name} needs its own optimizer, which runs on the shards: pass, for example, "
                 'optimizer=paramserver.SparseOptimizer(name="adagrad", learning_rate=0.1)'
             )
-        options.pop("sparse", None)  # the gradient always is
+        options.pop("sparse", None)  # the gradient is always sparse
         for key in [key for key in options if key not in ROW_OPTIONS]:
             if key not in NEUTRAL_OPTIONS or options.pop(key) != NEUTRAL_OPTIONS[key]:
                 raise UserError(f"{name}({key}=…) is not supported: remove {key}")
@@ -130,7 +134,12 @@ class RowModule(torch.nn.Module):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _gather(self, ids: Any) -> tuple[torch.Tensor, torch.Tensor, int | None]:
-        """Return the ids' positions in a matrix of their rows, that matrix, and the padding's."""
+        """Look up the rows of the distinct values in ``ids``.
+
+        Returns:
+            The index of each id's row in a matrix, that matrix, and the index of the matrix's zero row
+            for ``padding_idx``. The last is None if ``ids`` contains no padding.
+        """
         name = type(self).__name__
         if not torch.is_tensor(ids) or ids.dtype not in (torch.int32, torch.int64) or ids.is_nested:
             found = type(ids).__name__ if not torch.is_tensor(ids) else ids.dtype
@@ -156,7 +165,7 @@ class RowModule(torch.nn.Module):
         return positions.to(rows.device), rows, padding
 
     def register_parameter(self, name: str, param: torch.nn.Parameter | None) -> None:
-        """Refuse a ``weight``, which the module would ignore."""
+        """Register a parameter, but reject one named ``weight``, because the module would ignore it."""
         if name == "weight":
             raise UserError(
                 f"{type(self).__name__} has no weight to set or to tie: to share rows, use the same "
@@ -190,10 +199,10 @@ class RowModule(torch.nn.Module):
 
 
 class Embedding(RowModule):
-    """Like ``torch.nn.Embedding``, but any int64 is an id, and the rows are on the shards.
+    """An embedding like ``torch.nn.Embedding``, whose rows are on the shards. Any int64 is a valid id.
 
-    A worker holds only the rows of its microbatch. An id gets a row when it is first trained.
-    Everywhere but in the training loop, ids without a row read as zeros.
+    A worker holds only the rows of its microbatch. An id gets a row when it is first trained. Outside
+    the training loop, an id without a row reads as zeros.
 
     Args:
         embedding_dim (int): The number of weights in a row.
@@ -204,11 +213,11 @@ class Embedding(RowModule):
         device (torch.device | None): The device of the output.
         dtype (torch.dtype | None): The type of the output. The rows are always float32.
 
-    Keyword Args:
-        init_scale (float): A new row is uniform within plus or minus this; by default 0.01.
-        admit_after (int): The number of steps that must contain an id before it gets a row.
-        max_candidates (int): The number of ids that are counted while they await admission.
-        expire_after (int | None): The number of steps without its id after which a row is deleted.
+    Keyword Args: init_scale (float): The weights of a new row are drawn uniformly from
+            ``[-init_scale, init_scale]``. Defaults to 0.01.
+    admit_after (int): The number of steps that must contain an id before it gets a row. max_candidates
+    (int): The number of ids that are counted while they await admission. expire_after (int | None): The
+    number of steps without its id after which a row is deleted.
 
     Raises:
         UserError: An argument is invalid, or is not supported, such as ``max_norm``.
@@ -227,7 +236,9 @@ class Embedding(RowModule):
 
 
 class EmbeddingBag(RowModule):
-    """Like ``torch.nn.EmbeddingBag``: reduces bags of rows. See `Embedding` for further arguments.
+    """Reduces bags of rows like ``torch.nn.EmbeddingBag``, but with the rows on the shards.
+
+    The module also takes all arguments of `Embedding`.
 
     Args:
         embedding_dim: The number of weights in a row.
@@ -278,7 +289,10 @@ class EmbeddingBag(RowModule):
 
 
 def row_modules(model: torch.nn.Module) -> dict[str, RowModule]:
-    """Return a model's embedding modules by the names of their sparse tables, a shared one once."""
+    """Return a model's embedding modules, keyed by the names of their sparse tables.
+
+    A module that occurs several times in the model is returned only once.
+    """
     return {
         path or "embedding": module
         for path, module in model.named_modules()

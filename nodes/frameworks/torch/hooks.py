@@ -1,4 +1,4 @@
-"""Tests the gradient hooks of a model's parameters."""
+"""Checks that a parameter's gradient hooks still work if a step is split into microbatches."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import torch
 from paramserver.errors import UserError
 
 SCALES = (2.0**-8, 2.0**10)
-"""The magnitudes of the test gradients: powers of two, which do not affect rounding."""
+"""The magnitudes of the two test gradients. They are powers of two, so they cause no rounding."""
 
 
 def check_hooks(parameter: Any, name: str) -> None:
-    """Raise `UserError` unless a parameter's hooks are linear, like a mask or a factor.
+    """Raise `UserError` unless a parameter's gradient hooks are linear, like a mask or a factor.
 
-    They see one microbatch's gradient times its weight. Clipping that, or adding noise to it, is not
-    the same as doing so to the step's gradient.
+    A hook sees only one microbatch's gradient, multiplied by the microbatch's weight. A hook that clips
+    that gradient, or adds noise to it, would not have the same effect as on the whole step's gradient.
     """
     if not (parameter._backward_hooks or parameter._post_accumulate_grad_hooks):
         return

@@ -20,7 +20,7 @@ from nodes.frameworks.worker.sampling import Batch, Sampler, seed_python_and_num
 from paramserver.errors import UserError
 
 Key = tuple[list[int], int] | None
-"""The indices and the seed of a batch; None keeps a worker process idle."""
+"""The dataset indices and the seed of a batch to load. None tells a loader process to load nothing."""
 
 
 def seed_globally(seed: int, *, accelerator: bool = False) -> None:
@@ -33,7 +33,11 @@ def seed_globally(seed: int, *, accelerator: bool = False) -> None:
 
 
 class _Batches:
-    """A dataset whose items are whole batches, so that each is seeded in whatever process loads it."""
+    """A dataset whose items are whole batches.
+
+    Loading an item first seeds the random generators, so a batch is the same whichever process loads
+    it.
+    """
 
     def __init__(self, dataset: Any, collate: Any) -> None:
         self.dataset, self._collate = dataset, collate
@@ -54,19 +58,20 @@ def _identity(batch: Any) -> Any:
 
 def _initialize_worker(user_function: Any, worker: int) -> None:
     info = data.get_worker_info()
-    object.__setattr__(info, "dataset", info.dataset.dataset)  # the script expects its own
+    object.__setattr__(info, "dataset", info.dataset.dataset)  # the script expects its own dataset
     if user_function is not None:
         user_function(worker)
 
 
 class BatchLoader:
-    """Loads arbitrary batches of a ``DataLoader``'s dataset.
+    """Loads any requested batch of a ``DataLoader``'s dataset.
 
-    With ``num_workers``, its processes prefetch the batches that are predicted to come next.
+    If the loader has ``num_workers``, its processes prefetch the batches that are predicted to come
+    next.
 
     Args:
         loader: The script's loader. Its sampler is replaced, and its other settings apply.
-        what: Names the loader in error messages.
+        what: The name by which error messages refer to the loader.
         training: False to visit every example in order, whatever the loader says.
 
     Attributes:
@@ -94,11 +99,13 @@ class BatchLoader:
             drop_last=training and loader.drop_last,
         )
         if loader.num_workers:
-            # Now, so that they inherit neither a socket of the peer nor a file that a probe opens.
+            # The processes start now, so that they inherit neither a socket that the peer opens later
+            # nor a file that probing the dataset opens.
             with warnings.catch_warnings():  # the script's own loader has given this warning
                 warnings.filterwarnings("ignore", "This DataLoader will create")
                 self._iterator = iter(self._prefetching_loader())
-        if loader.worker_init_fn is None or not loader.num_workers:  # or it may open the data
+        # If worker_init_fn is what opens the data, this process cannot load examples to probe them.
+        if loader.worker_init_fn is None or not loader.num_workers:
             probes = probe_dataset(len(dataset), example, _to_array)
             self.info = self.info.model_copy(update={"probes": probes})
 
@@ -125,7 +132,10 @@ class BatchLoader:
             yield key
 
     def load(self, sampler: Sampler, batch: Batch, following: Iterator[Batch]) -> Any:
-        """Return a collated batch; ``following`` predicts the next calls."""
+        """Load and collate ``batch``.
+
+        ``following`` yields the batches that later calls will likely request.
+        """
         if self._iterator is None:
             return self._batches[sampler.indices(batch), batch.seed]
         if self._queued[0] != batch:
@@ -143,7 +153,7 @@ class BatchLoader:
         return next(self._iterator)
 
     def close(self) -> None:
-        """Stop the worker processes."""
+        """Stop the data loader's worker processes."""
         iterator: Any = self._iterator
         self._iterator = None
         with contextlib.suppress(AttributeError):

@@ -1,4 +1,4 @@
-"""DiLoCo's local steps: the script's own optimizer updates the model where it is."""
+"""DiLoCo's local steps in PyTorch, where the script's own optimizer updates the model on its device."""
 
 from __future__ import annotations
 
@@ -16,14 +16,19 @@ from paramserver.base.arrays import Floats
 from paramserver.errors import UserError
 
 CHECKED_STEP = 10
-"""After this many local steps, a copy of the weights in the optimizer's state is no coincidence."""
+"""The local step after which the optimizer's state is searched for a copy of the weights.
+
+After this many updates, a state tensor cannot equal the weights by coincidence.
+"""
 
 
 class LocalParameters(TorchParameters):
-    """Parameters whose gradients stay on their device; see `TorchParameters` for the arguments.
+    """A model's parameters in DiLoCo, where their gradients stay on the device instead of being pushed.
+
+    The arguments are those of `TorchParameters`.
 
     Attributes:
-        gradients: Those of the last `backward`; None for an unused parameter.
+        gradients: Each parameter's gradient from the last `backward`, or None if it was unused.
     """
 
     def __init__(
@@ -37,7 +42,10 @@ class LocalParameters(TorchParameters):
         self.used[index] = True
 
     def backward(self, loss: Any | None, out: Floats | None = None) -> None:
-        """Compute `gradients`; without a loss, there are none."""
+        """Compute the gradients of ``loss`` into `gradients`.
+
+        If ``loss`` is None, they are all None.
+        """
         self.used, self.gradients = [False] * len(self.used), []
         self.clear_gradients()
         if loss is not None:
@@ -65,8 +73,8 @@ class InnerOptimizer:
     Args:
         optimizer: The script's optimizer, before the run replaces its ``step``.
         parameters: The trained parameters.
-        clip_norm: See `prepare`.
-        clip_value: Likewise.
+        clip_norm: The maximum L2 norm of a step's gradient, or None.
+        clip_value: The maximum magnitude of each element of that gradient, or None.
     """
 
     def __init__(
@@ -78,13 +86,17 @@ class InnerOptimizer:
     ) -> None:
         self._optimizer, self._step, self._parameters = optimizer, optimizer.step, parameters
         self._clip_norm, self._clip_value = clip_norm, clip_value
-        # In units of the first weight, so that a single microbatch's gradient stays exact.
+        # The sums are relative to the first microbatch's weight, so a single gradient is never rounded.
         self._sums: list[Any] = []
         self._unit = self._weight = 0.0
         self._steps = 0
 
     def add(self, gradients: list[Any], weight: float) -> None:
-        """Take over a microbatch's mean gradients, and empty their list."""
+        """Add one microbatch's mean gradients to the step with the given weight.
+
+        The method may modify the tensors, and it empties the list ``gradients`` so that they can be
+        freed.
+        """
         if weight and not self._weight:
             self._sums, self._unit = [*gradients], weight
         elif weight:
@@ -118,7 +130,11 @@ class InnerOptimizer:
             self._check_no_copy(parameters)
 
     def _check_no_copy(self, parameters: Sequence[Any]) -> None:
-        """Refuse master weights in the optimizer. PyTorch's ASGD has a copy, but never applies it."""
+        """Raise `UserError` if the optimizer keeps its own copy of the weights (master weights).
+
+        Such an optimizer would overwrite the result of each round with its copy. PyTorch's ASGD is
+        allowed, because it never writes its copy back to the parameters.
+        """
 
         def has_copy(parameter: Any) -> bool:
             state = self._optimizer.state.get(parameter, {}).values()
@@ -134,7 +150,7 @@ class InnerOptimizer:
 
 
 def check_inner_optimizer(optimizer: Any) -> None:
-    """Raise `UserError` unless an optimizer steps from the gradients alone."""
+    """Raise `UserError` unless this is a PyTorch optimizer whose ``step`` needs no argument."""
     kind = type(optimizer)
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise UserError(f"the optimizer must be a torch.optim.Optimizer, not {kind.__name__}")

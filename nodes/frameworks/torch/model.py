@@ -13,16 +13,16 @@ from paramserver.client.values import MAX_EXACT_INTEGER
 from paramserver.errors import UserError
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
-"""The types that float32 holds exactly."""
+"""The floating-point types whose values float32 represents exactly."""
 MOVING_AVERAGES = "Keep other state, such as a moving average, in the model's float32 buffers"
 
 
 class ModelTensors:
-    """The tensors in a model's state dict, by what training does with them.
+    """The tensors in a model's state dict, classified by their role in training.
 
-    A parameter is trained if it requires a gradient and the optimizer has it. A finite
-    floating-point buffer and an integer scalar are kept in the table. Everything else, such as a
-    frozen parameter or an attention mask, is a constant. Non-persistent buffers are ignored.
+    A parameter is trained if it requires a gradient and is in the optimizer. Floating-point buffers
+    with finite values, and integer scalars, are kept in the table. Everything else, such as a frozen
+    parameter or an attention mask, is a constant. Non-persistent buffers are ignored.
 
     Args:
         model: The script's module.
@@ -31,8 +31,8 @@ class ModelTensors:
     Attributes:
         infos: All tensors: the parameters in the optimizer's order, then the others.
         parameters: The trained parameters.
-        names: Each one's name.
-        groups: Each one's index in ``optimizer.param_groups``.
+        names: The name of each trained parameter.
+        groups: The index of each trained parameter's group in ``optimizer.param_groups``.
         buffers: The buffers and counters.
 
     Raises:
@@ -74,7 +74,10 @@ class ModelTensors:
         self._check_separate(names)
 
     def _check_separate(self, names: dict[Any, list[str]]) -> None:
-        """Refuse tensors that are tied through their memory: the table would untie them."""
+        """Raise `UserError` if another tensor shares its memory with a trained parameter.
+
+        The two would get separate places in the table, and so would no longer be tied.
+        """
         owners = {parameter.data_ptr(): parameter for parameter in self.parameters}
         for tensor, own in names.items():
             plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
@@ -114,13 +117,17 @@ class ModelTensors:
         return [(id(tensor), getattr(tensor, "_version", 0)) for tensor in self._tensors()]
 
     def accept_changes(self) -> None:
-        """Allow for the run's own changes to the parameters."""
+        """Record the tensors' current versions, so that `check_unchanged` accepts them.
+
+        The caller does this after the run itself has updated the parameters.
+        """
         self._versions = self._read_versions()
 
     def checksums(self) -> list[object]:
-        """Return the parameters' hashes, and the constants' initial ones.
+        """Return the current hash of each parameter, and the initial hash of each constant.
 
-        Writes through ``tensor.data`` show only in these.
+        A write through ``tensor.data`` does not change a tensor's version, so only a hash can detect
+        it.
         """
         tensors = zip(self._watched, self._tensors(), strict=True)
         return [self._constants.get(name) or checksum(tensor) for (name, _), tensor in tensors]
@@ -129,7 +136,8 @@ class ModelTensors:
         """Raise `UserError` if the script has modified a parameter or constant, or unfrozen one.
 
         Args:
-            checksums: An earlier result of `checksums` to compare too, which takes longer.
+            checksums: An earlier result of `checksums`. If it is given, the tensors' contents are
+                compared as well as their versions, which takes longer.
         """
         before, after = self._versions, self._read_versions()
         if before == after and checksums is not None:
@@ -149,7 +157,7 @@ class ModelTensors:
 
 
 def _named_tensors(model: Any) -> tuple[dict[Any, list[str]], dict[Any, BufferRef]]:
-    """Return the names and an owner of each parameter and persistent buffer."""
+    """Return all names of each parameter and persistent buffer, and one module that owns each."""
     names: dict[Any, list[str]] = {}
     refs: dict[Any, BufferRef] = {}
     for prefix, module in model.named_modules(remove_duplicate=False):

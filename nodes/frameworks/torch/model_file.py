@@ -16,10 +16,12 @@ from paramserver.errors import BadCheckpoint
 
 
 def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str]:
-    """Load a run's ``model.safetensors`` or ``best.safetensors``. Rows are checked, then memory-mapped.
+    """Load a run's ``model.safetensors`` or ``best.safetensors`` into a model.
+
+    The rows of embedding modules are verified against their checksums, and then memory-mapped.
 
     Args:
-        model: A model like the one that was trained.
+        model: A model with the same architecture as the trained model.
         path: The file.
 
     Returns:

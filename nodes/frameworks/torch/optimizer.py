@@ -16,7 +16,7 @@ from paramserver.errors import UserError
 from paramserver_kernels.optimizer import OptimizerName
 
 Values = tuple[float, ...]
-"""A group's hyperparameters, in the order of `FIELDS`."""
+"""The hyperparameters of one parameter group, in the order of `FIELDS`."""
 
 FIELDS = ParameterGroup._fields[3:]
 REQUIRED = {
@@ -35,16 +35,16 @@ SUPPORTED = "SGD, Adam, AdamW, Adagrad and RMSprop of torch.optim"
 
 
 def algorithm(optimizer: Any) -> OptimizerName:
-    """Return the name of the shards' optimizer that equals a PyTorch optimizer.
+    """Return the name of the shards' optimizer that computes the same updates as a PyTorch optimizer.
 
     Raises:
-        UserError: There is none, or the optimizer has an unsupported option, state or hooks.
+        UserError: The shards have no such optimizer, or it has an unsupported option, state or hooks.
     """
     names = {
         _group_algorithm(optimizer, group) for group in getattr(optimizer, "param_groups", [{}])
     }
     if len(names) > 1:
-        names.discard("sgd")  # it equals the other two without momentum
+        names.discard("sgd")  # "momentum" and "nesterov" equal it if a group's momentum is 0
     if len(names) > 1:
         option = "nesterov" if "nesterov" in names else "decoupled_weight_decay"
         raise UserError(f"the option {option} must be the same in all parameter groups")
@@ -69,7 +69,7 @@ def _group_algorithm(optimizer: Any, group: Mapping[str, Any]) -> OptimizerName:
             f"{SUPPORTED}; {USE_DILOCO}"
         )
     required = REQUIRED | ({"momentum": 0} if kind is optim.RMSprop else {})
-    # An option of a later PyTorch is safe only while it has its default.
+    # An unknown option, as from a later PyTorch release, is accepted only with its default value.
     defaults = kind([torch.zeros(1)]).defaults
     required |= {key: value for key, value in defaults.items() if key not in IMPLEMENTED}
     for key, value in required.items():
@@ -91,10 +91,10 @@ def _values(group: Mapping[str, Any]) -> Values:
 
 
 class ShardSchedule(Schedule):
-    """The schedule of an optimizer that the shards run; see `Schedule` for the arguments.
+    """The schedule of an optimizer that the shards run. The arguments are those of `Schedule`.
 
     Attributes:
-        name: The shards' optimizer.
+        name: The name of the shards' optimizer.
 
     Raises:
         UserError: The optimizer or the scheduler is not supported.
@@ -105,7 +105,7 @@ class ShardSchedule(Schedule):
         super().__init__(optimizer, scheduler, interval)
 
     def values(self) -> list[Values]:
-        """Return each group's current values."""
+        """Return the current hyperparameters of each parameter group."""
         return [_values(group) for group in self._optimizer.param_groups]
 
     def _check(self, step: int) -> None:
@@ -138,7 +138,9 @@ class ShardSchedule(Schedule):
 def parameter_groups(
     values: Sequence[Values], members: Sequence[int], stops: Sequence[int], steps: Sequence[int]
 ) -> Iterator[ParameterGroup]:
-    """Merge consecutive parameters that are updated alike.
+    """Yield the table ranges that the shards update, each with its hyperparameters and step number.
+
+    Consecutive parameters share a range if they are in the same group and have the same step number.
 
     Args:
         values: The hyperparameters of each of the optimizer's groups.

@@ -13,11 +13,17 @@ from paramserver.base.arrays import Floats
 from paramserver.errors import UserError
 
 MAX_CACHED_BUFFERS = 24
-"""A worker has two buffers of weights, and one of gradients per level of the reduction tree."""
+"""The maximum number of transfer buffers whose tensor views are cached.
+
+A worker has two buffers for weights, and one buffer for gradients per level of the reduction tree.
+"""
 
 
 class _HiddenGradient(torch.Tensor):
-    """Stands in for ``parameter.grad``, so that nothing treats a microbatch as the whole step."""
+    """A placeholder for ``parameter.grad`` that raises `UserError` on any use.
+
+    It keeps a script from treating one microbatch's gradient as the gradient of the whole step.
+    """
 
     @classmethod
     def __torch_function__(cls, *_: object, **__: object) -> NoReturn:
@@ -34,14 +40,15 @@ class _HiddenGradient(torch.Tensor):
 class TorchParameters:
     """A model's trainable parameters, in table order.
 
-    A contiguous float32 parameter on the CPU is a view of the array that weights arrive in, and its
-    gradient moves into the array that is pushed as soon as autograd has it. Any other parameter is
-    copied to and from them, so the table holds its float32 master weights.
+    A contiguous float32 parameter on the CPU becomes a view of the array into which the worker pulls
+    the weights. Its gradient is moved into the array that the worker pushes as soon as autograd has
+    computed it. Any other parameter is copied from and to those arrays, and the table holds its float32
+    master weights.
 
     Args:
         parameters: The script's parameters.
         slots: Their places in the table.
-        aliased: Those that must keep their own memory, because other tensors are views of it.
+        aliased: The parameters that must keep their own memory, because other tensors are views of it.
 
     Attributes:
         used: Whether each parameter got a gradient in the last `backward`.
@@ -66,7 +73,7 @@ class TorchParameters:
         ]
         self._views: dict[int, list[Any]] = {}
         self.used = [False] * len(parameters)
-        self._gradients: list[Any] | None = None  # where they go, during `backward`
+        self._gradients: list[Any] | None = None  # their destinations, only during `backward`
         self._padding = [index for slot in slots for index in range(slot.elements.stop, slot.stop)]
         self._hooks = [
             p.register_post_accumulate_grad_hook(partial(self._take_gradient, index))
@@ -75,7 +82,10 @@ class TorchParameters:
         self.clear_gradients()
 
     def _take_gradient(self, index: int, parameter: Any) -> None:
-        """Move a new gradient into its slot. To accumulate there, autograd would need it zeroed."""
+        """Move a gradient that autograd has just computed into its slot of the array to push.
+
+        Autograd could accumulate directly in the slot, but the slot would then have to be zeroed first.
+        """
         self.used[index], view = True, self._require_backward()[index]
         if self._shared[index] and parameter.grad is not None and parameter.grad is not view:
             _copy_gradient(parameter.grad, view)
@@ -105,7 +115,10 @@ class TorchParameters:
         return views
 
     def release(self) -> None:
-        """Drop the views of the transfer buffers, except those that the parameters are now."""
+        """Drop the cached views of the transfer buffers.
+
+        The parameters keep the views that they use.
+        """
         self._views.clear()
 
     def read(self, table: Floats) -> None:
@@ -114,7 +127,10 @@ class TorchParameters:
             torch.from_numpy(table[slot.elements]).view(parameter.shape).copy_(parameter.detach())
 
     def use(self, weights: Floats, span: slice | None = None) -> None:
-        """Make the parameters, or those that overlap ``span``, views or copies of ``weights``."""
+        """Set all parameters, or those that overlap ``span``, to their values in ``weights``.
+
+        A parameter becomes a view of ``weights`` where that is possible, and gets a copy otherwise.
+        """
         views = self._views_of(weights)
         for index in range(len(views)) if span is None else overlapping(self._slots, span):
             if self._shared[index]:
@@ -124,7 +140,10 @@ class TorchParameters:
         torch.clear_autocast_cache()  # in case the whole loop is inside one autocast block
 
     def backward(self, loss: Any | None, out: Floats | None) -> None:
-        """Write the gradient of a scalar into the parameters' slots of ``out``; zeros for None."""
+        """Write the gradient of ``loss`` into the parameters' slots of ``out``.
+
+        If ``loss`` is None, the slots are filled with zeros.
+        """
         assert out is not None
         out[self._padding] = 0
         self.used = [False] * len(self.used)

@@ -1,4 +1,4 @@
-"""Where an embedding module's rows come from, and where their gradients go."""
+"""The sources from which an embedding module reads its rows, and to which it passes their gradients."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 
 
 class Lookup(NamedTuple):
-    """The rows of some ids, float32 [ids, dim], and the function that takes their gradient."""
+    """The result of looking up ids: their rows, float32 [ids, dim], and a callback for the gradient."""
 
     rows: Floats
     backward: Callable[[Floats], None]
 
 
 class RowSource(Protocol):
-    """The rows of one module."""
+    """The interface through which an embedding module reads its rows."""
 
     def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
         """Look up distinct ids for a call of the module."""
@@ -35,10 +35,14 @@ class RowSource(Protocol):
 
 
 class StoredRows:
-    """Rows that do not train: none at first, and later those of a finished run or a state dict.
+    """A `RowSource` whose rows are held by this process, and are not trained.
+
+    A new module has such a source without any rows. It gets one with rows when a run finishes, or when
+    it loads a state dict or a model file.
 
     Args:
-        keys: int64 [rows] on the CPU, the bits of the ascending `paramserver.config.spec.rows.keys_of`.
+        keys: int64 [rows] on the CPU. Viewed as uint64, these are the results of
+            `paramserver.config.spec.rows.keys_of` in ascending order.
         weights: float32 [rows, dim] on the CPU. Both may be memory-mapped, and are not copied.
 
     Attributes:
@@ -52,21 +56,23 @@ class StoredRows:
 
     @classmethod
     def empty(cls, dim: int) -> StoredRows:
-        """Return the source of a module without rows."""
+        """Return a source without any rows."""
         keys = torch.zeros(0, dtype=torch.int64, device="cpu")
         return cls(keys, keys.float().view(0, dim))
 
     @classmethod
     def of_arrays(cls, keys: Keys, weights: Floats) -> StoredRows:
-        """Share the memory of uint64 keys and their rows."""
+        """Return a source that uses NumPy arrays of uint64 keys and of rows, without copying them."""
         return cls(torch.from_numpy(keys.view(np.int64)), torch.from_numpy(weights))
 
     @classmethod
     def of_state(cls, keys: Any, weights: Any, dim: int) -> StoredRows:
-        """Share the memory of a state dict's entries, unless they are on another device.
+        """Return a source for the keys and weights of a state dict.
+
+        The tensors are copied only if they are not on the CPU, or need a conversion.
 
         Raises:
-            ValueError: They are not the keys and rows of a module of this width.
+            ValueError: The tensors are not the keys and rows of a module whose width is ``dim``.
         """
         if not torch.is_tensor(keys) or keys.dtype != torch.int64 or keys.dim() != 1:
             raise ValueError("keys must be an int64 vector")
@@ -79,7 +85,7 @@ class StoredRows:
 
     @property
     def unsigned_keys(self) -> Keys:
-        """A view of the keys, in the type in which they ascend."""
+        """A view of the keys as uint64, which is the type by which they are sorted."""
         keys: Keys = self.keys.numpy().view(np.uint64)
         return keys
 
@@ -109,7 +115,10 @@ def _refuse_gradient(gradient: Floats) -> None:
 
 
 class TableRows:
-    """The rows of a library's sparse table. Each backward pass is one push."""
+    """A `RowSource` over a sparse table of `paramserver.connect_sync`.
+
+    Each backward pass is one push.
+    """
 
     def __init__(self, table: SyncSparseTable) -> None:
         self._table = table
@@ -118,7 +127,7 @@ class TableRows:
         self._hooked: object = None
 
     def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
-        """Pull ids; in evaluation mode, those without a row are zeros."""
+        """Pull the rows of ``ids``. In evaluation mode, an id without a row reads as zeros."""
         # Autograd reaches the anchor after all lookups. Loading a state dict may replace it.
         if module.anchor is not self._hooked and module.anchor.requires_grad:
             module.anchor.register_post_accumulate_grad_hook(self._push)
@@ -138,5 +147,5 @@ class TableRows:
             self._table.push(*map(np.concatenate, zip(*gradients, strict=True)))
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Return nothing: the table outlives the module, and has its own checkpoints."""
+        """Return no entries, because the table outlives the module and has its own checkpoints."""
         return {}

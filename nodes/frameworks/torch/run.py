@@ -1,4 +1,4 @@
-"""A PyTorch training loop as a worker of a run."""
+"""`prepare` and `TorchRun`, which turn a PyTorch training loop into a worker of a run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ from paramserver.errors import UserError
 from paramserver.training.task import MicrobatchInfo, StepResult
 
 EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
-"""The tensors are hashed around these microbatches of a worker, and one in this many from the first."""
+"""The microbatches for which a worker hashes the model's tensors, to detect changes by the loop.
+
+Hashing is slow, so it happens only for a worker's microbatches number 0, 10, 100, 1000, 2000 and so on.
+"""
 STATELESS = (
     "the global random generators instead of your own, one DataLoader, and the model's buffers for "
     "tensors that carry over"
@@ -58,18 +61,20 @@ def prepare(
         model: The module with all trained parameters, on any device.
         optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of ``torch.optim``. The shards run it. In
             the mode "diloco" it may be any ``torch.optim.Optimizer``, and each worker runs it.
-        loader: A ``DataLoader`` of a map-style dataset. Its ``batch_size`` is that of a whole step,
-            over all workers; in DiLoCo, that of one worker's local step.
+        loader: A ``DataLoader`` of a map-style dataset. Its ``batch_size`` is the number of examples in
+            a whole step, over all workers. In DiLoCo, it is the number in one worker's local step.
         scheduler: The optimizer's learning-rate scheduler. It follows the global step.
         scheduler_interval: Whether the scheduler advances after each "step" or each "epoch".
         clip_norm: Clips each step's gradient to this L2 norm, like ``clip_grad_norm_``.
-        clip_value: Clips its elements to this magnitude first, like ``clip_grad_value_``.
+        clip_value: Clips each element of the gradient to this magnitude, like ``clip_grad_value_``. It
+            is applied before ``clip_norm``.
         microbatches: The number of parts in which a step is computed; by default one per worker. A
             fixed number makes the result bit-identical for any number of workers. In DiLoCo, a
             worker accumulates the gradients of that many parts; by default one.
         validation_loader: The data that is evaluated after each epoch.
-        validation_step: Takes one of its batches, and returns the mean loss, or a dict with
-            "loss", other means, and optionally their "weight". It runs in evaluation mode.
+        validation_step: A function that takes a validation batch and returns its mean loss. It may
+            instead return a dict with "loss", other mean metrics, and optionally their "weight". It is
+            called with the model in evaluation mode.
         early_stopping: Arguments of `paramserver.config.spec.run.EarlyStoppingSpec`, such as
             ``{"patience": 3}``.
         row_slices: The number of slices of a model with `Embedding` modules, and so the largest
@@ -112,11 +117,12 @@ def prepare(
 
 
 class TorchRun(ScriptRun[Any]):
-    """A PyTorch script's view of its run. Create it with `prepare`.
+    """The object through which a PyTorch script takes part in its run. Create it with `prepare`.
 
-    The loop's body computes one microbatch. Its ``optimizer.step()`` and ``scheduler.step()`` stay
-    in place but change nothing: the shards take one step when they have all microbatches. In
-    DiLoCo, the run calls the script's optimizer after the body of a step's last microbatch.
+    The loop's body computes one microbatch. It still calls ``optimizer.step()`` and
+    ``scheduler.step()``, but these calls change nothing, because the shards take one step when they
+    have all microbatches. In DiLoCo, the run itself calls the script's optimizer after a step's last
+    microbatch.
     """
 
     def __init__(
@@ -136,22 +142,26 @@ class TorchRun(ScriptRun[Any]):
         self._sources, self._validation_step = loaders, validation_step
         self._per_epoch, self._clipping, self._options = per_epoch, clipping, options
         self._loaders: list[BatchLoader] = []
-        self._replaced: list[tuple[Any, Any]] = []  # objects, and their own attribute `step`
+        # Each object whose `step` was replaced, with the instance attribute `step` that it had, if any.
+        self._replaced: list[tuple[Any, Any]] = []
         self._weights: Floats | None = None
         self._out: Floats | None = None
         self._optimizer_steps = self._scheduler_steps = self._computed = 0
         self._last_step = -1
         self._positions: Positions = []  # of the switches, in the last `backward`
-        self._harmless: tuple[Positions, Positions] | None = None  # left behind, and then used
+        # The last pair (flags left by the previous iteration, flags in `backward`) that `_compute` has
+        # found to be harmless. That pair need not be checked again.
+        self._harmless: tuple[Positions, Positions] | None = None
 
     def backward(self, loss: torch.Tensor, *, weight: Any = None) -> None:
         """Compute the current microbatch's gradient; call it instead of ``loss.backward()``.
 
         Args:
-            loss: A scalar: the mean over the microbatch.
-            weight: What that mean was divided by, if not the number of examples: for example, the
-                number of tokens that are not padding. The step's gradient is then that of the mean
-                over all its tokens. With 0, the microbatch is ignored.
+            loss: The mean loss over the microbatch, as a scalar tensor.
+            weight: The number by which the summed loss was divided to get the mean, such as the number
+                of tokens that are not padding. It defaults to the number of examples. The step's
+                gradient is the mean of the microbatches' gradients with these weights. With 0, the
+                microbatch is ignored.
 
         Raises:
             UserError: It is called outside the loop or twice, or the loss is not a scalar tensor.
@@ -262,7 +272,11 @@ class TorchRun(ScriptRun[Any]):
         return self._description
 
     def _describe_optimizer(self, interval: int) -> tuple[Optimizer | None, dict[str, str]]:
-        """Create the schedule. Return the table's optimizer, or the settings of the script's own."""
+        """Create the schedule, and return the optimizer for the shards and settings to compare.
+
+        In DiLoCo the optimizer is None, and the settings describe the script's own optimizer instead.
+        Otherwise there are no settings.
+        """
         if not self._local:
             schedule = ShardSchedule(self._optimizer, self._scheduler, interval)
             self._schedule: Schedule = schedule
@@ -353,7 +367,13 @@ class TorchRun(ScriptRun[Any]):
     def _compute(
         self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats | None
     ) -> Iterator[Any]:
-        """Run the loop's body. Repeat it where that shows whether it depends on earlier iterations."""
+        """Yield a microbatch to the loop's body, and check that earlier iterations do not affect it.
+
+        The check yields the microbatch a second time, in two cases. A worker's first microbatch is
+        repeated, and must give the same loss. A later microbatch is repeated if the previous iteration
+        left a ``training`` or ``requires_grad`` flag changed, and must compute with the same flags
+        whether or not they were reset.
+        """
         loader, switches = self._loaders[0], self._switches
         loaded = loader.load(sampler, batch, sampler.predict(info))
         spare = None if self._computed else duplicate(loaded)
@@ -380,7 +400,7 @@ class TorchRun(ScriptRun[Any]):
     def _iterate(
         self, loaded: Any, batch: Batch, out: Floats | None, checksums: list[object] | None = None
     ) -> Iterator[Any]:
-        """Run the loop's body once."""
+        """Yield a loaded batch to the loop's body once, and check what the body did."""
         if self._local:
             self._buffers.restore()
         else:
@@ -443,7 +463,7 @@ def _warn_about_missing_state(optimizer: object) -> None:
 class _Step:
     """Replaces the method ``step`` of an optimizer or a scheduler during the loop."""
 
-    _wrapped_by_lr_sched = True  # or the scheduler warns that it was replaced
+    _wrapped_by_lr_sched = True  # without this, the scheduler warns that `step` was replaced
 
     def __init__(self, function: Callable[..., None]) -> None:
         self._function = function

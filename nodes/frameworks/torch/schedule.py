@@ -13,10 +13,13 @@ import xxhash
 from paramserver.errors import UserError
 
 COMPARED_UPDATES = 1000
-"""A script's workers compare the first scheduled values, up to this number."""
+"""The maximum number of scheduler updates whose values the workers of a script compare."""
 
 Key = tuple[int, str, int | None]
-"""A hyperparameter: its group, its name, and its index if it is in a tuple, like ``betas``."""
+"""Identifies a hyperparameter by its parameter group, its name, and its index within a tuple.
+
+The index is None unless the hyperparameter is part of a tuple, such as ``betas``.
+"""
 
 
 def is_required(argument: inspect.Parameter) -> bool:
@@ -25,10 +28,11 @@ def is_required(argument: inspect.Parameter) -> bool:
 
 
 class Schedule:
-    """Sets an optimizer's hyperparameters to those of any global step, from its own scheduler.
+    """Sets an optimizer's hyperparameters to the values that its scheduler gives for any global step.
 
-    A scheduler only moves forward, but a worker may have to repeat a step. So this records each
-    value that the scheduler changes, at 8 bytes per update.
+    A scheduler only moves forward, but a worker may have to repeat an earlier step. This class
+    therefore records the history of each value that the scheduler changes, which takes 8 bytes per
+    update.
 
     Args:
         optimizer: The script's optimizer.
@@ -59,7 +63,7 @@ class Schedule:
             )
         else:
             self._advance = scheduler.step  # the run replaces this attribute
-            self._optimizer._opt_called = True  # or it warns about the order of the step() calls
+            self._optimizer._opt_called = True  # prevents a warning about the order of step() calls
         self._shown = self._read()
         self._changes: dict[Key, array[float]] = {}
         self._updates = self._shown_update = 0
@@ -67,7 +71,7 @@ class Schedule:
 
     @property
     def learning_rate(self) -> float | None:
-        """The current rate of the first group, if it has one."""
+        """The current learning rate of the first parameter group, or None if it has none."""
         return self._shown.get((0, "lr", None))
 
     def _read(self) -> dict[Key, float]:
@@ -91,7 +95,7 @@ class Schedule:
         """Raise `UserError` if the current hyperparameters are not supported."""
 
     def _show(self, update: int) -> None:
-        """Give the optimizer its values after a number of the scheduler's updates."""
+        """Set the optimizer's hyperparameters to their values after ``update`` scheduler updates."""
         if (known := min(update, self._updates)) != self._shown_update:
             for key, values in self._changes.items():  # the next rate follows from the current one
                 self._write(key, values[known])
@@ -110,12 +114,16 @@ class Schedule:
         self._scheduler._last_lr = [group["lr"] for group in self._optimizer.param_groups]
 
     def seek(self, step: int) -> None:
-        """Give the optimizer its hyperparameters of a global step."""
+        """Set the optimizer's hyperparameters to their values at the global step ``step``."""
         if self._scheduler is not None and step // self._interval != self._shown_update:
             self._show(step // self._interval)
 
     def accept_changes(self) -> None:
-        """Allow for what the optimizer's own step has written into its groups."""
+        """Record the current hyperparameters, so that `check_unchanged` accepts them.
+
+        The caller does this after a local step, because some optimizers write to their own parameter
+        groups.
+        """
         self._shown = self._read()
 
     def check_unchanged(self) -> None:
@@ -134,11 +142,14 @@ class Schedule:
         }
 
     def settings(self, steps: int) -> dict[str, str]:
-        """Return what the workers of a script that trains for ``steps`` steps must agree on."""
+        """Return the hyperparameters and a checksum of the schedule, which all workers must share.
+
+        ``steps`` is the number of steps for which the script trains.
+        """
         settings = self._initial_settings()
         if self._scheduler is not None:
             self.seek(min(steps - 1, (COMPARED_UPDATES - 1) * self._interval))
-            # Not all digits: the last ones of a cosine depend on the C library.
+            # The values are rounded, because the last digits of a cosine depend on the C library.
             text = " ".join(f"{x:.6g}" for values in self._changes.values() for x in values)
             checksum = xxhash.xxh3_64_hexdigest(text.encode())
             settings["the schedule"] = f"{type(self._scheduler).__name__} with checksum {checksum}"

@@ -1,4 +1,4 @@
-"""Makes a model's embedding modules the sparse tables of a run."""
+"""Connects a model's embedding modules to the sparse tables of a run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from paramserver.errors import UserError
 from paramserver.training.task import RowGradient
 
 COMPARED_ROWS = 256
-"""A script's workers compare about this many rows of a frozen module."""
+"""The approximate number of rows of a frozen module that the workers of a script compare."""
 
 
 class SparseTables:
@@ -33,7 +33,7 @@ class SparseTables:
 
     Attributes:
         specs: The sparse tables of the trained modules, by name.
-        settings: What the workers must agree on about the frozen modules.
+        settings: The size and a checksum of each frozen module, which must be the same on all workers.
 
     Raises:
         UserError: A module cannot be trained as the script has set it up.
@@ -90,7 +90,7 @@ class SparseTables:
             module.attach(_RunRows(partial(self._read, name)))
 
     def detach(self, final: Mapping[str, MappedRows]) -> None:
-        """Give the modules their final rows; none if the run has not finished."""
+        """Give each module its final rows from ``final``, or no rows if the run did not finish."""
         StoredRows.in_loop = False
         self.begin_batch()
         for name, module in self._modules.items():
@@ -105,7 +105,10 @@ class SparseTables:
         self.begin_iteration()
 
     def begin_iteration(self) -> None:
-        """Forget the gradients, before the loop's body runs, perhaps again for the same batch."""
+        """Discard the gradients before the loop's body runs.
+
+        The pulled rows are kept, because the body may be repeating the same batch.
+        """
         self._iteration, self._gradients = self._iteration + 1, {}
 
     def _read(self, name: str, ids: Ids) -> Lookup:
@@ -128,7 +131,10 @@ class SparseTables:
 
     @contextlib.contextmanager
     def collecting(self) -> Iterator[None]:
-        """Keep the gradients of the backward pass in this block, instead of any earlier ones."""
+        """Collect the row gradients of the backward pass inside the block.
+
+        Any gradients that were collected earlier are discarded.
+        """
         self._gradients, self._collecting = {}, True
         try:
             yield
@@ -157,7 +163,7 @@ def _check_trainable(name: str, module: RowModule, rows: int) -> None:
 
 
 class _RunRows:
-    """The source of a module during the loop."""
+    """The `RowSource` of a trained module during the loop, which reads from the run's shards."""
 
     def __init__(self, read: Callable[[Ids], Lookup]) -> None:
         self._read = read

@@ -1,4 +1,4 @@
-"""Finds the script's tensors that are not part of its model, but that training could involve."""
+"""Finds the script's tensors that are outside its model, and detects whether the loop modifies them."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from paramserver.errors import UserError
 
 
 class Surroundings:
-    """Other modules, other parameters, and copies and views of the trained parameters.
+    """The tensors outside the model that a loop might train or average.
 
-    Every worker has its own, and sees only some microbatches. So whatever the loop trains or
-    averages in them would depend on the workers.
+    These are the buffers of other modules, other parameters, and copies or views of the trained
+    parameters. Every worker has its own instances of them, and computes only some of the microbatches.
+    If the loop updated them, the result would therefore depend on the number of workers.
 
     Args:
         model: The script's module.
@@ -36,7 +37,7 @@ class Surroundings:
         self._copies: list[tuple[str, Callable[[], Any]]] = []
         self._search(model, trained)
         if self._copies:
-            gc.collect()  # or garbage would later seem to have been replaced
+            gc.collect()  # a copy that is garbage now would later seem to have been replaced
             self._copies = [(name, get) for name, get in self._copies if get() is not None]
         self._watched += self._copies
         self._checksums = [_checksum(get()) for _, get in self._watched]
@@ -73,7 +74,7 @@ class Surroundings:
             ]
 
     def check_unchanged(self) -> None:
-        """Raise `UserError` if the script has modified one of the tensors. Hashes them all."""
+        """Raise `UserError` if the script has modified one of the tensors. This hashes all of them."""
         replaced = [name for name, get in self._copies if get() is None]
         changed = replaced if len(replaced) > 1 else []  # one may be a variable that was reused
         for (name, get), before in zip(self._watched, self._checksums, strict=True):
@@ -88,9 +89,9 @@ class Surroundings:
 
 
 def _live_objects(excluded: set[int]) -> tuple[list[Any], list[Any]]:
-    """Return the process's modules, and its plain tensors."""
+    """Return the process's modules and plain tensors, except those whose ``id`` is excluded."""
     everything = gc.get_objects()
-    # Not isinstance(), which runs the code of lazy proxies.
+    # Types are compared directly, because isinstance() would run the code of lazy proxy objects.
     plain = {torch.Tensor, torch.nn.Parameter}
     kinds = plain | {k for k in set(map(type, everything)) if issubclass(k, torch.nn.Module)}
     found = [one for one in everything if type(one) in kinds and id(one) not in excluded]
@@ -111,19 +112,26 @@ def _buffer(module: Callable[[], Any], name: str) -> Any:
 
 
 def _key(tensor: Any) -> object:
-    """Return what a copy shares with its original; a dataset may have millions of candidates."""
+    """Return a tensor's shape and first element, which a copy shares with its original.
+
+    This is a cheap filter before a full comparison, because a dataset may hold millions of tensors.
+    """
     return tensor.shape, tensor.detach()[(0,) * tensor.dim()].item()
 
 
 def is_copy(tensor: Any, parameter: Any) -> bool:
-    """Return True if both are equal, unless that is a coincidence, as with zeros."""
+    """Return True if ``tensor`` is a copy of ``parameter``.
+
+    A tensor whose elements are all the same, such as zeros, does not count, because it may be equal by
+    coincidence.
+    """
     if tensor.requires_grad or not tensor.is_floating_point():
         return False
     return bool(torch.equal(tensor.to(parameter), parameter) and tensor.min() != tensor.max())
 
 
 def _checksum(tensor: Any) -> str | None:
-    """Return None for a tensor that is gone or has no values, such as a lazy or offloaded one."""
+    """Return a tensor's hash, or None if the tensor was freed or has no values, like a lazy tensor."""
     with contextlib.suppress(RuntimeError, TypeError, ValueError):
         return None if tensor is None else checksum(tensor)
     return None

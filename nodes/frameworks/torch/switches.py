@@ -1,4 +1,4 @@
-"""The settings that a loop may switch: each module's mode, and whether each parameter is frozen."""
+"""Tracks the flags that a loop may switch: ``module.training`` and ``parameter.requires_grad``."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ Positions = list[bool]
 
 
 class Switches:
-    """The ``training`` of a model's modules, and the ``requires_grad`` of its trained parameters.
+    """The ``training`` flags of a model's modules and the ``requires_grad`` flags of its parameters.
 
-    A worker that joins later has missed whatever earlier iterations switched. So every microbatch
-    starts from the initial positions, and the loop must not rely on any others.
+    The values of all flags together are called their positions. A worker that joins late has missed the
+    changes that earlier iterations made. Every microbatch therefore starts from the initial positions,
+    and the loop must not rely on a flag that an earlier iteration set.
 
     Args:
         model: The script's module.
@@ -31,11 +32,11 @@ class Switches:
         self.initial = self.read()
 
     def read(self) -> Positions:
-        """Return the current positions."""
+        """Return the current value of every flag."""
         return [getattr(owner, name) for owner, name in self._switches]
 
     def move(self, positions: Positions) -> Positions:
-        """Set the positions, and return the previous ones."""
+        """Set the flags to ``positions``, and return their previous values."""
         if (previous := self.read()) != positions:
             for (owner, name), old, new in zip(self._switches, previous, positions, strict=True):
                 if old != new:
@@ -43,7 +44,11 @@ class Switches:
         return previous
 
     def check_same(self, fresh: Positions, continued: Positions) -> None:
-        """Raise `UserError` if a microbatch's positions depend on those that it starts from."""
+        """Raise `UserError` if the flags during a microbatch depend on an earlier iteration.
+
+        ``fresh`` holds the flags with which the microbatch ran after they were reset. ``continued``
+        holds the flags with which it ran when it started from what the previous iteration left.
+        """
         for (owner, name), one, other in zip(self._switches, fresh, continued, strict=True):
             if one != other:
                 named = (*self._model.named_modules(), *self._model.named_parameters())

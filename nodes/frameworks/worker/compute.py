@@ -1,4 +1,30 @@
-"""Hands a worker's numerical work to the script's own thread, which runs the training loop."""
+"""Hands a worker's numerical work to the script's own thread, which runs the training loop.
+
+The peer expects to call a `Compute`, but the script expects to iterate over batches. The peer's event
+loop runs in a background thread, and makes its calls from a separate compute thread. `ScriptBackend`
+puts each call into a queue as a `Request`, and blocks the compute thread until the script's thread has
+replied.
+
+Two rules make this safe. First, only the script's thread touches the model, and the compute thread
+stays blocked for as long as the script's thread works on its request. Otherwise the peer could push a
+half-written gradient, or overwrite the weights during a forward pass. Second, every request gets a
+reply or an error, however the loop ends. Otherwise the compute thread would wait forever, and the
+process could not exit.
+
+For example, the peer needs the gradient of the examples 128 to 159 in step 7:
+
+1. The compute thread calls `gradient` with the weights of step 7 and an array ``out``, and blocks.
+2. The script's thread, which was waiting inside ``for batch in run.batches()``, takes the request. It
+   makes the model use those weights, and yields the 32 examples to the loop's body.
+3. The body calls ``run.backward(loss)``, which writes to ``out``. The reply is not set yet, because the
+   rest of the body may still use the weights or fail.
+4. The ``for`` statement asks for the next batch. Now the reply is set, and the peer pushes ``out``.
+
+If the body raises an exception instead, no reply is ever set. `close` then stops the worker through
+``on_close``, and only afterward fails the open request. In the other order, the worker would report a
+failed computation to the scheduler, which would ban it from the run. The lock keeps a new request from
+being queued after `close` has looked for an open one.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +58,19 @@ from paramserver.training.task import (
 
 @dataclass(slots=True)
 class Request:
-    """A call of a `Compute` method, which waits for ``reply``.
+    """One call of a `Compute` method, which is handed from the compute thread to the script's thread.
 
     Attributes:
-        kind: The method.
+        kind: The name of the method.
         seed: The run's seed.
         weights: float32 [table size] to compute with, or None if they are unchanged.
         epoch: The epoch, from 0.
-        span: Positions in the epoch's order, or the elements to download or upload.
-        out: Receives the gradient; or the worker's copy of the weights, to download or upload.
-        info: The microbatch's position within its step, or the first local step.
+        span: The positions of the examples in the epoch's order, or the table elements to download or
+            upload.
+        out: The array that receives the gradient. For a download or an upload, it is the worker's copy
+            of the weights.
+        info: The microbatch's position within its step. For local steps, it holds the number of the
+            first step.
         batches: The minibatches of local steps.
         reply: Receives the method's result.
     """
@@ -66,7 +95,10 @@ class Request:
 
 
 class ScriptBackend:
-    """Implements `Backend`, `SparseCompute` and `InPlaceCompute` by passing on each call.
+    """Passes each call of the peer to the script's thread, and waits for the result.
+
+    This class implements `Backend`, `SparseCompute` and `InPlaceCompute`. The module docstring explains
+    the hand-over.
 
     Args:
         description: What this worker trains.
@@ -76,8 +108,9 @@ class ScriptBackend:
     Attributes:
         state: "training" while the script is in its loop, "completed" once it has the final weights,
             and "left" if it has ended the loop in any other way.
-        final_weights: The argument of `finish`, once `requests` has ended.
-        final_rows: Likewise.
+        final_weights: The weights that were passed to `finish`, from the end of `requests` until
+            `close`.
+        final_rows: The sparse tables that were passed to `finish`.
         rows: Reads the run's sparse tables during a call, if it has any.
         on_close: Called when the loop ends, before the open call fails.
     """
@@ -110,9 +143,10 @@ class ScriptBackend:
     # The script's thread
 
     def requests(self) -> Iterator[Request]:
-        """Yield each call until `finish` or `abort`. The caller sets its reply, and calls `close`.
+        """Yield each call of the compute thread, until `finish` or `abort` is called.
 
-        The wait is not bounded here: the peer calls one of the two when it loses its run.
+        The caller must set each request's reply, and must call `close` at the end. The wait for the
+        next request has no timeout, because the peer calls `abort` if it loses its run.
         """
         while isinstance(item := self._queue.get(), Request):
             yield item
@@ -134,7 +168,7 @@ class ScriptBackend:
     # The compute thread
 
     def open(self) -> None:
-        """Do nothing: the script has opened its device."""
+        """Do nothing, because the script has already opened its device."""
 
     def build(
         self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
@@ -157,7 +191,7 @@ class ScriptBackend:
             self._open = None
 
     def release_buffers(self) -> None:
-        """Let the script drop its views of earlier arrays."""
+        """Make the script's thread drop its views of the arrays of earlier calls."""
         self._call(Request("release_buffers", self._seed))
 
     def use_rows(self, reader: RowReader) -> None:
@@ -165,7 +199,7 @@ class ScriptBackend:
         self.rows = reader
 
     def row_ids(self, *_: object, **__: object) -> Mapping[str, Ids]:
-        """Return no ids: only the forward pass knows them."""
+        """Return no ids, because a script's ids become known only during its forward pass."""
         return {}
 
     def initial_weights(self, seed: int) -> Floats:
@@ -182,7 +216,7 @@ class ScriptBackend:
         out: Floats,
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
-        """Let the script's loop run once; see `Compute.gradient`."""
+        """Compute a gradient by running the body of the script's loop; see `Compute.gradient`."""
         request = Request("gradient", self._seed, weights, epoch, Span(start, stop), out, info)
         result: StepResult = self._call(request)
         return result
@@ -196,7 +230,7 @@ class ScriptBackend:
         return result
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Let the script's loop and optimizer run; see `InPlaceCompute`."""
+        """Take local steps with the script's own loop and optimizer; see `InPlaceCompute`."""
         epoch, info = steps.epoch, MicrobatchInfo(steps.update)
         request = Request(
             "train_locally", self._seed, epoch=epoch, info=info, batches=steps.batches

@@ -1,4 +1,4 @@
-"""A worker's client of its driver."""
+"""The client through which a script's worker sends requests to its driver."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class DriverLink:
     Args:
         peer: The worker's running peer.
         run: The run's name; None for the first run of a script that is found.
-        output: The script's lines, which go with the reports.
+        output: The script's output, whose lines are sent with the reports.
 
     Attributes:
         run: The run's name, once `connect` has returned.
@@ -56,7 +56,7 @@ class DriverLink:
         """Ask the cluster's drivers until one accepts this worker, and return its reply.
 
         Raises:
-            NotReady: None did within ``cluster.timeout``.
+            NotReady: No driver accepted this worker within ``cluster.timeout``.
         """
         peer, cluster = self._peer, self._cluster
         deadline, problem = self._loop.time() + cluster.timeout, ""
@@ -87,13 +87,16 @@ class DriverLink:
         peer, output = self._peer, self._output
         lines = output.peek()
         where = socket.gethostname(), peer.address
-        end = end if len(lines) == len(output) else None  # the driver reads nothing after it
+        end = end if len(lines) == len(output) else None  # the driver ignores lines after the end
         return ReportScript(self.run, *peer.me, *where, output.sent, lines, output.status, end)
 
     async def report(
         self, description: bytes = b"", end: ScriptEnd | None = None
     ) -> ScriptDirective:
-        """Send the script's new lines, and its description or its end, if given.
+        """Send the script's new output lines to the driver, and return the driver's directive.
+
+        If ``description`` or ``end`` is given, it is sent too. All remaining lines are sent before
+        ``end``.
 
         Raises:
             TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
@@ -114,7 +117,10 @@ class DriverLink:
         return weights
 
     async def fetch_rows(self) -> dict[str, MappedRows]:
-        """Map the final rows: in the driver's model file, or else in a temporary copy of it.
+        """Memory-map the final rows of the sparse tables, and return them by table name.
+
+        The driver's model file is mapped directly if this machine can see it. Otherwise it is first
+        downloaded to a temporary file.
 
         Raises:
             NotReady: The copy cannot be written; see `report` for the other errors.
@@ -165,7 +171,7 @@ class DriverLink:
 
 
 def _is_visible(model: ModelFilePart) -> bool:
-    """Return True if this machine has the driver's very file, as on a shared file system."""
+    """Return True if the driver's model file is visible here, as on a shared file system."""
     with contextlib.suppress(OSError, ValueError), open(model.path, "rb") as file:
         own = os.fstat(file.fileno())
         return (own.st_size, own.st_ino, own.st_mtime_ns) == (

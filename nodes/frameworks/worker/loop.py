@@ -1,4 +1,4 @@
-"""A script's training loop as a worker: the part that does not depend on the framework."""
+"""The part of a script's training loop that does not depend on the framework."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _SUMS: TypeAdapter[Mapping[str, float]] = TypeAdapter(Sums)
 
 
 class ScriptRun(ABC, Generic[T]):
-    """One worker's view of its run. The subclasses adapt it to a framework.
+    """The object through which a script takes part in its run. Subclasses adapt it to a framework.
 
     Attributes:
         step: The global step of the current microbatch, from 0. A step may come several times, and
             after a failure an earlier one may come again. In DiLoCo it numbers the minibatches of all
             workers, so one worker sees only some steps.
-        epoch: Its epoch, from 0.
-        microbatch: Its index within the step, from 0.
+        epoch: The epoch of the current microbatch, from 0.
+        microbatch: The index of the current microbatch within its step, from 0.
     """
 
     def __init__(self) -> None:
@@ -113,7 +113,11 @@ class ScriptRun(ABC, Generic[T]):
             raise UserError(f"{what} must be called inside `for batch in run.batches(…)`")
 
     def _record_loss(self, what: str, loss: Any, weight: Any) -> float:
-        """Record a microbatch's mean loss; return its weight, by default the number of examples."""
+        """Record a microbatch's mean loss, and return the microbatch's weight.
+
+        ``weight`` defaults to the number of examples. ``what`` names the script's call in error
+        messages.
+        """
         self._require_microbatch(what)
         if self._weight is not None:
             raise UserError(f"{what} was called twice for one microbatch: add the losses instead")
@@ -144,7 +148,7 @@ class ScriptRun(ABC, Generic[T]):
 
     @abstractmethod
     def _use_weights(self, weights: Floats) -> None:
-        """Compute with these weights from now on; they stay valid until the next call."""
+        """Make the model compute with ``weights``. The array stays valid until this is called again."""
 
     @abstractmethod
     def _release_buffers(self) -> None:
@@ -154,18 +158,25 @@ class ScriptRun(ABC, Generic[T]):
     def _train(
         self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
     ) -> Generator[T, None, StepResult]:
-        """Yield a microbatch to the loop's body, which calls `_record_loss`, and fill ``out``.
+        """Yield a microbatch to the loop's body, and write its gradient to ``out``.
 
-        An empty microbatch is not yielded. The result's metrics and weight are filled in later.
+        The body must cause a call of `_record_loss`. An empty microbatch is not yielded. The caller
+        fills in the result's metrics and weight.
         """
 
     @abstractmethod
     def _accumulate(self, sampler: Sampler, batch: Batch, info: MicrobatchInfo) -> Iterator[T]:
-        """In DiLoCo, like `_train`, but keep the gradient for `_step`. The batch is not empty."""
+        """Yield a microbatch to the loop's body in DiLoCo, and keep its gradient for `_step`.
+
+        The microbatch is never empty.
+        """
 
     @abstractmethod
     def _step(self) -> float | None:
-        """Take a local step with the accumulated gradient; return its learning rate, if known."""
+        """Take a local step with the accumulated gradient, and return its learning rate.
+
+        The result is None if the learning rate is unknown.
+        """
 
     @abstractmethod
     def _download(self, weights: Floats, span: slice) -> None:
@@ -202,6 +213,8 @@ class ScriptRun(ABC, Generic[T]):
                 if request.weights is not None:
                     self._use_weights(request.weights)
                 if request.kind == "gradient":
+                    # The reply is set only when the script asks for its next batch. The docstring of
+                    # `nodes.frameworks.worker.compute` explains why.
                     result = yield from self._gradient(sampler(True, request.seed), request)
                     request.reply.set_result(result)
                 elif request.kind == "train_locally":
@@ -255,7 +268,10 @@ class ScriptRun(ABC, Generic[T]):
     def _local_steps(
         self, sampler: Sampler, request: Request, parts: int
     ) -> Generator[T, None, StepResult]:
-        """Take one step per minibatch, each in ``parts`` microbatches. Stop at a non-finite loss."""
+        """Take one local step per minibatch, splitting each minibatch into ``parts`` microbatches.
+
+        The steps end early if a loss is NaN or infinite.
+        """
         total, rate = StepResult(0, {"loss": 0.0}), None
         for step, minibatch in enumerate(request.batches, request.info.step):
             for index, span in enumerate(minibatch.split(parts)):
@@ -294,7 +310,11 @@ class ScriptRun(ABC, Generic[T]):
         return StepResult(len(request.span), sums, math.isfinite(sums["loss"]), weight=total)
 
     def _sums(self, source: str, means: dict[str, float], weight: float) -> dict[str, float]:
-        """Convert means to sums. A metric that some batches lack would get a wrong mean."""
+        """Convert a batch's mean metrics to sums, and validate their names.
+
+        Every batch must report the same names, because a metric that some batches lack would get a
+        wrong mean.
+        """
         if not weight and "loss" in means:  # a skipped batch; the mean over no tokens is NaN
             return {"loss": 0.0}
         if (expected := self._names.get(source)) is None:
@@ -316,10 +336,10 @@ class ScriptRun(ABC, Generic[T]):
 
 
 def _spill(weights: Floats) -> IO[bytes]:
-    """Move the initial weights to a nameless file, so that they cost no memory.
+    """Write the initial weights to an unnamed temporary file, so that they take no memory.
 
-    Training overwrites the script's own, but a run that loses a slice before its first checkpoint
-    starts from them again.
+    Training overwrites the model's own copy. The initial weights must still be kept, because a run that
+    loses a slice before its first checkpoint starts from them again.
     """
     try:
         with ExitStack() as stack:

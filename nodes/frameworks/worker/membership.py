@@ -17,7 +17,7 @@ from paramserver.peer.launch.local_runs import find_local_run
 
 
 class Membership(NamedTuple):
-    """How a worker joins its run.
+    """The settings and credentials with which a worker joins its run.
 
     Attributes:
         config: Its peer's configuration.
@@ -44,7 +44,9 @@ def find_membership(
     lifeline: int | None,
     bootstrap: Path | None,
 ) -> Membership:
-    """Resolve the options of ``paramserver worker``. Blocks until a launcher has sent its address.
+    """Find the cluster and the run that the options of ``paramserver worker`` refer to.
+
+    If a launcher started this worker, the function blocks until the launcher has sent the address.
 
     Raises:
         NotReady: No cluster is given and there is no such local run, or its machine is unreachable.
@@ -66,7 +68,7 @@ def find_membership(
         config, host = without_zookeeper(config), split_address(join)[0]
     else:
         host = parse_address(zookeeper or "").hosts[0][0]
-    # The others probe this peer, to notice its death at once.
+    # The other peers must be able to reach this peer, because they probe it to notice its death.
     protected = secret or config.cluster.insecure or config.cluster.tls.enabled
     if protected and is_loopback(config.cluster.host) and not is_loopback(host):
         config = listening_toward(config, join_address(host, 1) if join is None else join)

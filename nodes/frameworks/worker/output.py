@@ -12,18 +12,25 @@ from nodes.frameworks.messages import MAX_LINE_CHARS, MAX_LINES, Line
 
 MAX_QUEUED_LINES = 100_000
 MAX_QUEUED_CHARS = 16 << 20
-"""Beyond either limit, lines are only in the worker's own output."""
+"""The limit on the characters that wait to be sent. `MAX_QUEUED_LINES` limits the lines.
+
+Lines beyond either limit are not sent to the driver, and appear only in the worker's own output.
+"""
 MAX_REPORT_CHARS = 100_000
-"""With one more line and a traceback, and 4 bytes per character, a report stays below 1 MiB."""
+"""The number of characters after which no further line is added to a report.
+
+A report then stays below 1 MiB, even with one more line, a traceback, and 4 bytes per character.
+"""
 MAX_STATUS_CHARS = 100
 
 Stream = Literal["stdout", "stderr"]
 
 
 class Output:
-    """The lines that have yet to reach the driver. Any thread may write, and one may read.
+    """A queue of the script's output lines that have not reached the driver yet.
 
-    It takes no lock, because a signal handler may print in the middle of another write.
+    Any thread may write to it, but only one may read from it. It uses no lock, because a signal handler
+    that prints in the middle of another write would deadlock.
 
     Attributes:
         recording: Whether written lines are queued.
@@ -40,7 +47,10 @@ class Output:
         return len(self._lines)
 
     def install(self) -> None:
-        """Record `sys.stdout` and `sys.stderr`, which become unbuffered. Native output is missed."""
+        """Replace `sys.stdout` and `sys.stderr` with unbuffered streams that are also recorded here.
+
+        Output that native code writes directly to the file descriptors is not recorded.
+        """
         streams: tuple[Stream, ...] = ("stdout", "stderr")
         for name in streams:
             if isinstance(old := getattr(sys, name), io.TextIOWrapper):
@@ -51,7 +61,10 @@ class Output:
                 )
 
     def write(self, stream: Stream, data: bytes) -> None:
-        """Queue the complete lines. As on a terminal, a carriage return starts a line over."""
+        """Queue the complete lines in ``data``, and keep the rest until its line is complete.
+
+        As on a terminal, a carriage return discards the text before it in the same line.
+        """
         if self.recording:
             *lines, rest = (self._partial[stream] + data).split(b"\n")
             self._partial[stream] = rest[rest.rfind(b"\r", 0, -1) + 1 :][:MAX_LINE_CHARS]
@@ -94,13 +107,13 @@ class Output:
         return lines
 
     def acknowledge(self, count: int) -> None:
-        """Forget the ``count`` oldest lines."""
+        """Remove the ``count`` oldest lines, which the driver has received."""
         self.sent += count
         self._sent_chars += sum(len(self._lines.popleft().text) for _ in range(count))
 
 
 class _Tee(io.FileIO):
-    """A standard stream's file descriptor, whose data also goes to an `Output`."""
+    """A file that writes to a standard stream's descriptor, and also to an `Output`."""
 
     def __init__(self, descriptor: int, stream: Stream, output: Output) -> None:
         super().__init__(descriptor, "w", closefd=False)

@@ -1,6 +1,7 @@
-"""The peer of a script's worker. It runs in a background thread, from before the script starts.
+"""The peer of a script's worker, which runs in a background thread.
 
-A run therefore knows that a slow worker is on its way, and sees its output and its errors.
+The peer starts before the script does. The driver therefore knows that a slow worker is on its way, and
+receives the script's output and errors from the beginning.
 """
 
 from __future__ import annotations
@@ -34,11 +35,14 @@ from paramserver.training.worker.role import WorkerRole
 log = logging.getLogger(__name__)
 
 REPORT_INTERVAL = 0.2
-"""Seconds between reports while no run is training; otherwise `POLL_INTERVAL`."""
+"""The seconds between two reports before and after training. In training, `POLL_INTERVAL` applies."""
 EXIT_TIMEOUT = 10.0
-"""Seconds within which a script that has failed, or was told to exit, must have done so."""
+"""The seconds after which the process is terminated if its script has failed or was told to exit."""
 LEFT_LOOP_TIMEOUT = 60.0
-"""Seconds after which a script that has left its loop, and has not raised, must have used ``break``."""
+"""The seconds after which a script that left its loop early is assumed to have used ``break``.
+
+Until then, the script may still be handling an exception, which it would report itself.
+"""
 LEFT_LOOP = ScriptEnd(
     2,
     "the script left the loop over run.batches() early, so the code after it did not have the final "
@@ -54,7 +58,10 @@ class _PendingBackend:
         self._backend: Future[ScriptBackend] = Future()
 
     def resolve(self, backend: ScriptBackend | None) -> None:
-        """Pass on all calls to ``backend``; None fails them. Only the first call counts."""
+        """Set the backend to which `build` is forwarded, or make `build` fail if ``backend`` is None.
+
+        Only the first call has an effect.
+        """
         if backend is None:
             self._backend.cancel()
         elif not self._backend.done():
@@ -72,7 +79,7 @@ class _PendingBackend:
 
 
 class _ScriptRole(WorkerRole):
-    """A worker that starts and stops on request, while its peer goes on."""
+    """A worker role that can be started and stopped while its peer keeps running."""
 
     def __init__(self, backend: _PendingBackend, run: str | None) -> None:
         super().__init__(backend, SCRIPT_TASK, run, exit_on_failure=True)
@@ -86,7 +93,7 @@ class _ScriptRole(WorkerRole):
         self._started.set()
 
     async def stop(self) -> None:
-        """Stop working without a word to the scheduler, which would ban a worker that fails."""
+        """Stop working without reporting a failure, for which the scheduler would ban this worker."""
         self._stopped = True
         if self._working is not None:
             await cancel_and_wait(self._working)
@@ -108,7 +115,7 @@ class WorkerPeer:
     """Connects the script in this process to its run. Call the methods from the script's thread.
 
     Args:
-        membership: How to join.
+        membership: The settings with which the peer joins the cluster.
         owned: Whether the process exists for this run only, so that it must exit with the run.
 
     Attributes:
@@ -146,7 +153,7 @@ class WorkerPeer:
         return self._connected.result()
 
     def enter_loop(self, description: Description, backend: ScriptBackend) -> None:
-        """Offer the script's loop to the run."""
+        """Record that the script has reached its loop, so that the peer sends its description."""
         self.output.pause()
         backend.on_close = self._on_loop_end
         self.backend, self._description = backend, description
@@ -155,7 +162,10 @@ class WorkerPeer:
         self._call(self._wake.set)
 
     def leave(self, exit_code: int) -> None:
-        """Finish the current step, and then end the script. Safe in a signal handler."""
+        """Ask the peer to finish the current step and then end the script.
+
+        A signal handler may call this.
+        """
         self._leave_code = exit_code
         self._call(self._wake.set)
 
@@ -174,7 +184,11 @@ class WorkerPeer:
                 return
 
     def _on_loop_end(self) -> None:
-        """Stop the worker before it sees its open call fail."""
+        """Stop the worker role, and wait until it has stopped.
+
+        `ScriptBackend.close` calls this method before it fails the open request, so that the worker
+        does not report that failure to the scheduler.
+        """
         stopped = threading.Event()
 
         async def stop() -> None:
@@ -208,7 +222,7 @@ class WorkerPeer:
     async def _serve(self) -> None:
         config, me, secret, join, run, lifeline = self._membership
         self._loop, self._role = asyncio.get_running_loop(), _ScriptRole(self._pending, run)
-        # Not a candidate: the script may hold the interpreter lock for seconds.
+        # This peer must never become the leader, because the script may hold the GIL for seconds.
         peer = Peer(config, me, secret, role=self._role, join=join, candidate=False)
         gone = ScriptEnd(TryAgain.exit_code, "the launcher exited")
         try:
@@ -286,7 +300,11 @@ class WorkerPeer:
             backend.finish(weights, rows)
 
     def _dismiss(self, end: ScriptEnd) -> None:
-        """End the script: by `SystemExit` from its loop, or else by force."""
+        """Make the script end, by raising an exception from its loop.
+
+        If the process exists only for this run, it is also terminated after a timeout, in case the
+        script is not in its loop or ignores the exception.
+        """
         if self._ended or self.dismissal is not None:
             return
         self.dismissal = end

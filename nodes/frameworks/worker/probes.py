@@ -19,10 +19,10 @@ log = logging.getLogger(__name__)
 PROBED_EXAMPLES = 32
 MAX_DEPTH = 8
 MAX_FLOATS = 1 << 16
-"""A larger array is probed with a stride."""
+"""The maximum number of floats that are read from one array. A larger array is sampled evenly."""
 
 ToArray = Callable[[Any], "npt.NDArray[Any] | None"]
-"""Converts a framework's tensor to NumPy; returns None for any other object."""
+"""A function that converts a framework's tensor to NumPy, and returns None for any other object."""
 
 
 def probe_dataset(
@@ -69,7 +69,7 @@ def _probe(index: int, example: object, to_array: ToArray) -> Probe:
 
 
 def _leaves(value: Any, to_array: ToArray, depth: int) -> Iterator[str | npt.NDArray[Any]]:
-    """Yield the arrays and texts in an example. Of any other object, only the type counts."""
+    """Yield the arrays and strings in an example. For any other object, yield only its type's name."""
     if (array := to_array(value)) is not None:
         yield array
     elif isinstance(value, np.ndarray | np.generic | float) or hasattr(

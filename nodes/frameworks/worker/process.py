@@ -1,4 +1,4 @@
-"""Runs a script as a worker: its process, its signals, and what the driver learns of its end."""
+"""Executes a script in a worker's process, handles its signals, and reports how it ended."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ _process: _Process | None = None
 
 
 def join_run(description: Description, backend: ScriptBackend) -> None:
-    """Offer a script's loop to its run; the peer that passes it work runs in a background thread.
+    """Connect a script's loop to its run, whose peer passes it work from a background thread.
+
+    If the script was started with plain ``python``, this function first starts a driver for it.
 
     Raises:
         UserError: The script has already had a loop, or this is one of its child processes.
@@ -68,7 +70,7 @@ def exit_if_spare() -> None:
 
 
 def run_script(membership: Membership, script: str, arguments: Sequence[str]) -> int:
-    """Join a run, and execute a script as ``python script arguments`` does; return the exit code.
+    """Join a run, execute a script as ``python script arguments`` would, and return the exit code.
 
     Raises:
         ParamserverError: The run cannot be joined.
@@ -145,7 +147,11 @@ class _Process:
         os._exit(0)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        """Drain inside the loop. After it, behave as the script would without this package."""
+        """Handle a termination signal.
+
+        While the script is in its loop, the first signal drains the worker, and a second ends the
+        process at once. After the loop, the signal goes to the handler that the script had before.
+        """
         backend = self._worker.backend
         if backend is not None and backend.state != "training" and self._signal is None:
             self._restore_handlers()
@@ -164,10 +170,12 @@ class _Process:
         self._forked_from_main = threading.current_thread() is threading.main_thread()
 
     def _after_fork(self) -> None:
-        """Tie a child, such as a data loader, to this process.
+        """Make a forked child, such as a data loader's process, die when this process dies.
 
-        It has inherited the peer's sockets, which would hide this process's death from the run.
-        Linux watches the thread that forked, and only the main thread lives as long as the process.
+        The child has inherited the peer's sockets, and by keeping them open it would hide this
+        process's death from the run. Linux sends the signal when the forking thread ends, not its
+        process. The method therefore applies only to forks from the main thread, which lives as long as
+        the process.
         """
         self._worker.output.recording = False
         self._restore_handlers()
@@ -175,7 +183,10 @@ class _Process:
             die_with_parent()
 
     def conclude(self, error: BaseException | None) -> int:
-        """Handle the script's end, by ``error`` or by returning; return the process's exit code."""
+        """Handle the end of the script, and return the process's exit code.
+
+        ``error`` is the exception that ended the script, or None if the script returned normally.
+        """
         worker = self._worker
         if os.getpid() != self._pid:
             raise error or SystemExit(0)
@@ -197,7 +208,7 @@ class _Process:
         return worker.dismissal.exit_code
 
     def fail(self, end: ScriptEnd) -> int:
-        """Report a failure to the driver and in this process's own output; return its exit code."""
+        """Report a failure to the driver and in this process's own output, and return its exit code."""
         self._worker.end(end)
         echo(f"{end.traceback}paramserver: {end.error}")
         exit_within(EXIT_TIMEOUT, ScriptEnd(end.exit_code))
@@ -210,12 +221,12 @@ class _Process:
 
 
 def describe_end(error: BaseException | None, script: str, state: str | None) -> ScriptEnd:
-    """Explain how a script has ended.
+    """Return the exit code, error message and traceback that describe how a script has ended.
 
     Args:
         error: The exception that ended it; None if it returned.
         script: Its path.
-        state: `ScriptBackend.state`; None if it has not reached its loop.
+        state: The `ScriptBackend.state`, or None if the script has not reached its loop.
     """
     if error is None or isinstance(error, SystemExit):
         code = (error.code if error is not None else 0) or 0

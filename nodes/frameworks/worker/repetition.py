@@ -1,4 +1,7 @@
-"""Detects a loop with state of its own: each worker computes its first microbatch twice. No I/O."""
+"""Detects a training loop that keeps state of its own, which other workers would lack.
+
+Each worker computes its first microbatch twice, and the two losses must agree. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ CPU_TOLERANCE, ACCELERATOR_TOLERANCE = 1e-5, 1e-2
 
 
 def duplicate(batch: Any) -> Any:
-    """Return a deep copy of a batch, which the loop may modify; None if it cannot be copied."""
+    """Return a deep copy of a batch, or None if it cannot be copied.
+
+    The repeated microbatch needs a copy, because the loop may modify the batch in place.
+    """
     try:
         return copy.deepcopy(batch)
     except Exception:
@@ -21,7 +27,7 @@ def duplicate(batch: Any) -> Any:
 
 
 def check_same_loss(first: float, second: float, *, accelerator: bool, advice: str) -> None:
-    """Raise `UserError`, ending in ``advice``, unless both losses are equal up to rounding."""
+    """Raise `UserError` unless the two losses are equal up to rounding. ``advice`` ends its message."""
     tolerance = ACCELERATOR_TOLERANCE if accelerator else CPU_TOLERANCE
     close = math.isclose(first, second, rel_tol=tolerance, abs_tol=tolerance / 100)
     if math.isfinite(first + second) and not close:

@@ -1,4 +1,4 @@
-"""Which examples and which random numbers belong to a microbatch. No I/O.
+"""Chooses the examples and the random seeds of each microbatch. This module does no I/O.
 
 Both depend only on the run's seed and on the microbatch's position, never on the worker.
 """
@@ -20,7 +20,7 @@ from paramserver.config.spec.window import Window
 from paramserver.training.task import MicrobatchInfo
 
 VALIDATION_STEP = -1
-"""Stands for the step in the seeds of validation batches, which are the same in every epoch."""
+"""The step number from which validation seeds are derived, so they are the same in every epoch."""
 
 
 class Batch(NamedTuple):
@@ -40,12 +40,12 @@ class Batch(NamedTuple):
 
     @property
     def compute_seed(self) -> int:
-        """Seeds the random numbers of the model, such as those of dropout; 63 bits."""
+        """The 63-bit seed for the model's random numbers, such as those of dropout."""
         return _hash(self.seed)
 
 
 class Sampler:
-    """The batches of one dataset in one run.
+    """Maps positions in a run's epochs to the indices of one dataset, and to seeds.
 
     Args:
         data: The dataset.
@@ -64,11 +64,15 @@ class Sampler:
         return list(self._order(batch.epoch)[batch.start : batch.stop].tolist())
 
     def microbatch(self, epoch: int, start: int, stop: int, info: MicrobatchInfo) -> Batch:
-        """Return the microbatch that the run has assigned."""
+        """Return the `Batch` for an assigned microbatch, seeded by its step and its index."""
         return Batch(epoch, start, stop, _hash(self._seed, info.step, info.microbatch))
 
     def predict(self, info: MicrobatchInfo) -> Iterator[Batch]:
-        """Yield the non-empty microbatches that follow one if the worker's assignment stays."""
+        """Yield the microbatches that this worker will compute after ``info``, for prefetching.
+
+        The prediction assumes that the worker's assignment does not change. Empty microbatches are left
+        out.
+        """
         data, own = self._data, [index for span in info.assigned for index in range(*span)]
         for step in count(info.step) if own else ():
             epoch = step // data.steps

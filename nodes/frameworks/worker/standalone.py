@@ -1,6 +1,7 @@
-"""``python script.py``: this process is the only worker, and its driver is a child process.
+"""Trains a script that was started with ``python script.py`` instead of ``paramserver run``.
 
-Nothing restarts the script, and its exceptions are its own, so debuggers and notebooks work.
+The script's process is the only worker, and it starts the driver as a child process. Nothing restarts
+the script or catches its exceptions, so debuggers and notebooks work as usual.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ SAVE_TIMEOUT = 600.0
 
 
 def train_standalone(description: Description, backend: ScriptBackend) -> None:
-    """Start a driver with one shard, and offer it the script's loop. Both end with the loop.
+    """Start a driver with one shard, and connect the script's loop to its run.
+
+    The driver and the shard exit when the loop ends.
 
     Raises:
         ParamserverError: The driver did not start, or a child process is importing the script.
@@ -99,7 +102,10 @@ def _start_driver(script: list[str]) -> tuple[subprocess.Popen[bytes], LocalRun]
 
 
 def _fail_after_break(pid: int) -> None:
-    """Fail a script that has left its loop early, unless an exception has done that already."""
+    """At exit, make the process fail because its script left the loop early.
+
+    The function does nothing if an uncaught exception is already making the process fail.
+    """
     if os.getpid() == pid and not hasattr(sys, "last_value"):
         echo(f"paramserver: {LEFT_LOOP.error}")
         with contextlib.suppress(OSError, ValueError):
