@@ -1,4 +1,4 @@
-"""What a run tells its user about its speed: where the time went, and too few rounds of DiLoCo.
+"""Tells the user where a run's time went, and warns of a DiLoCo run with too few rounds.
 
 Which settings would be faster is a question for the cost model behind ``paramserver plan``, which
 measures the cluster. This module does not guess.
@@ -14,7 +14,7 @@ from paramserver.monitor.planning.local_steps import allowed_local_steps
 from paramserver.scheduler.run_document import TimeDocument
 
 MIN_SECONDS = 60.0
-"""A shorter run gets no advice: warming up distorts its shares, and nobody needs it faster."""
+"""A run that is shorter than this gets no advice, because warming up distorts its timings."""
 MIN_ROUNDS = 12
 PLAN = "`paramserver plan` predicts which settings would be faster"
 

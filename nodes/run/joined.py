@@ -44,7 +44,7 @@ async def existing_cluster(
 async def spec_for_cluster(
     peer: Peer, cluster: ClusterConfig, plan: Plan[Task], page: RunPage
 ) -> RunSpec:
-    """Wait for ``cluster.min_workers`` workers and one shard, and return the run that fits them.
+    """Wait for ``cluster.min_workers`` workers and a shard, and return the run's specification.
 
     Args:
         peer: The driver's peer, from `existing_cluster`.
@@ -59,7 +59,7 @@ async def spec_for_cluster(
     page.waits_for = lambda: missing_peers(
         members.current.values(), plan.run, RECIPE_TASK, cluster.min_workers, 1
     )
-    if not plan.tenure or plan.run not in peer.view.map.runs:  # else it may only need saving
+    if not plan.tenure or plan.run not in peer.view.map.runs:  # else no worker may be needed
         await _wait_for_peers(peer, cluster, plan)
     workers, most = _count_peers(peer, plan.run)[0], cluster.max_workers
     workers = max(min(workers, most or workers), 1)

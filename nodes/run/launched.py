@@ -139,5 +139,5 @@ class LaunchedPeers:
         self.supervisor.needed = workers, shards
 
     def observe(self, state: RunDocument) -> None:
-        """Note that the run has started: from now on, one worker and one shard keep it going."""
+        """Record that the run has started. From now on it needs only one worker and one shard."""
         self.supervisor.run_started, self.supervisor.needed = True, (1, 1)

@@ -1,4 +1,4 @@
-"""The names of runs and of their input files, and the paths that users give for them."""
+"""Names the input files in a run's directory, and parses the paths and names that users give."""
 
 from __future__ import annotations
 

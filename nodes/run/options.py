@@ -26,10 +26,10 @@ PEER_KEYS = {
 
 
 def expand_ranges(flags: Mapping[str, object]) -> dict[str, object]:
-    """Return values by key, with the text of ``--peers`` and ``--workers`` parsed as N or MIN:MAX.
+    """Return ``flags`` with the text of ``--peers`` and ``--workers`` parsed as N or MIN:MAX.
 
     Raises:
-        UserError: A text is neither.
+        UserError: The text is neither a number nor a range.
     """
     expanded = dict(flags)
     for option in ("peers", "workers"):

@@ -1,4 +1,4 @@
-"""The peers that a run starts: their commands, and the configuration of the driver's own."""
+"""Plans the commands of the peers that a run starts, and configures the driver's own peer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from paramserver_kernels.device.selection import select_all, select_gpus, select
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
-"""Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its workers."""
+"""The most local peers per core.
+
+Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its workers.
+"""
 MAX_LAUNCHED_WORKERS = 1024
 DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
@@ -88,9 +91,9 @@ class Launch(NamedTuple):
 
 
 def with_peer_per_gpu(settings: Settings) -> Settings:
-    """Return the settings with one local peer per GPU, if they select "all" and set no peer count.
+    """Return the settings with one local peer per GPU, if ``device.select`` is "all".
 
-    With a single device that is not a GPU, the default count stays.
+    The settings are unchanged if they set a number of peers, or if the only device is not a GPU.
 
     Raises:
         DeviceError: No device works.
@@ -181,7 +184,7 @@ def plan_peers(
 def check_reserved_gpus(settings: RunSettings) -> list[str]:
     """Return a warning if the workers on a cluster manager select a GPU that was not requested.
 
-    It is no error, because an option of ``sbatch`` or a pod template may reserve one.
+    This is not an error, because an option of ``sbatch`` or a pod template may reserve a GPU.
     """
     if settings.launch.on == "local" or settings.launch.gpus or settings.device.select != "gpu":
         return []
@@ -220,7 +223,7 @@ def _local_gpus(settings: RunSettings, workers: int) -> list[str]:
 
 
 def _cuda_devices(workers: int, share: float) -> list[str]:
-    """Return each worker's GPU, which it shares with its neighbors if ``share`` is a fraction."""
+    """Return each worker's GPU. If ``share`` is a fraction, consecutive workers share a GPU."""
     per_gpu = int(1 / share + 1e-6)
     needed = -(-workers // per_gpu)
     if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:

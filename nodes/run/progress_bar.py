@@ -19,7 +19,7 @@ BAR_WIDTH = 20
 
 
 class Progress:
-    """A progress bar on a terminal, and an occasional line elsewhere; a context manager.
+    """A context manager that draws a progress bar on a terminal, or else prints occasional lines.
 
     Args:
         stage: What is being done, such as "reading rows.csv".
@@ -64,7 +64,10 @@ class Progress:
 
 @contextlib.contextmanager
 def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
-    """Show the progress of a transfer; the callback takes bytes, and may run on other threads."""
+    """Show the progress of a transfer, and yield a function that adds transferred bytes to it.
+
+    The function may be called on other threads.
+    """
     context, done = copy_context(), 0
     progress = Progress(stage, None, "MB")
 

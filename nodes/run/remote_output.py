@@ -1,4 +1,4 @@
-"""``--output`` and ``--resume`` with a URL: the run's local directory, its download and its upload."""
+"""Downloads and uploads a run's directory when ``--output`` or ``--resume`` is a URL."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ FILES = RunFiles(
     final=(MODEL_FILE, BEST_FILE, "*.log", RESULT_FILE),
     outdated=(BEST_FILE, RESULT_FILE),
 )
-"""Other files are never uploaded: a run's directory may also hold a cluster manager's secret."""
+"""The files to upload. No others are, because the directory may also hold the cluster's secret."""
 DRIVER_FILE = ".driver"
-"""Holds the ID under which a directory is uploaded, so that a later command can continue."""
+"""The file with the ID that a directory is uploaded under, so that an upload can be continued."""
 _OTHER_URL = re.compile(r"([a-z][a-z0-9+]+):/")
 
 
@@ -72,7 +72,7 @@ def open_run(
 
 
 class RemoteOutput:
-    """A run's prefix in an object store, and the new directory in which the driver works meanwhile.
+    """A run's prefix in an object store, and the local directory that is uploaded to it.
 
     Attributes:
         url: The prefix.
@@ -118,7 +118,10 @@ class RemoteOutput:
                     self._finish(self._uploader, failed=failed)
 
     def link_saved_data(self, sources: Iterable[Path | None]) -> None:
-        """Also upload those of the data's ``sources`` that an earlier attempt saved from memory."""
+        """Link the in-memory data that an earlier attempt saved into the directory, for upload.
+
+        ``sources`` are the paths of the run's data. Paths of the user's own files are ignored.
+        """
         home = owning_directory(self._checkpoint) if self._checkpoint is not None else None
         for path in sources:
             saved = path is not None and home is not None and path.parent == home.absolute()
@@ -126,7 +129,7 @@ class RemoteOutput:
                 link(path, self.directory / path.name)
 
     def start(self, settings: CheckpointConfig, on_lost: Callable[[str], None]) -> None:
-        """Start uploading; ``on_lost`` is called on another thread if a driver takes over."""
+        """Start uploading. If another driver takes over, ``on_lost`` is called on another thread."""
         uploader = Uploader(self._lock, self.directory, FILES, settings.keep, on_lost)
         uploader.start(self._stored)
         self._uploader, self._timeout = uploader, settings.upload_timeout
@@ -140,16 +143,16 @@ class RemoteOutput:
         url, self._checkpoint = _download(source, self.directory, names)
         if resuming:
             self._stored = [path for name in names if (path := self.directory / name).exists()]
-            # An older one is uploaded again, because it is now the one to resume from.
+            # An older checkpoint is uploaded again, so that the next resume starts from it.
             if url.name == self._lock.index.checkpoints[0]:
                 self._stored.append(self._checkpoint.directory)
 
     def _release(self) -> None:
-        with contextlib.suppress(ParamserverError):  # it expires
+        with contextlib.suppress(ParamserverError):  # the lock expires by itself
             self._lock.release()
 
     def _finish(self, uploader: Uploader, *, failed: bool) -> None:
-        """Upload the rest. Only then does the result name URLs instead of local paths."""
+        """Upload the remaining files, and on success replace the result's local paths by URLs."""
         result = self._result
         urls: dict[str, Any] = {"output": str(self.url)}
         if result.model_file is not None:
@@ -233,7 +236,7 @@ def _require_checkpoints(index: RunIndex | None, url: ObjectUrl) -> None:
 
 
 def _acquire_unused(lock: RunLock) -> None:
-    """Lock a prefix that is this driver's own, or has no model or checkpoint to lose."""
+    """Lock a prefix, unless it holds the model or a checkpoint of another run."""
     url, bucket = lock.url, Bucket(lock.url.bucket, retries=1)
     leftovers: list[str] = []
 
@@ -251,7 +254,7 @@ def _acquire_unused(lock: RunLock) -> None:
             leftovers.extend((url / name).key for name in index.files)
 
     lock.acquire(check)
-    if leftovers:  # of a run that ended before its first checkpoint
+    if leftovers:  # they belong to a run that ended before its first checkpoint
         try:
             lock.update(files={})
             bucket.delete(leftovers)

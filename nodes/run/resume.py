@@ -1,4 +1,20 @@
-"""Finds the checkpoint that a run resumes from, and restores the settings that it stores."""
+"""Finds the checkpoint that a run resumes from, and restores the settings that it stores.
+
+A resumed run must continue the same training. The checkpoint's weights, optimizer state and position in
+the data are meaningful only for the model, the data order and the optimizer that produced them. If one
+of those changed, training would go on without an error and give a wrong result. `restore_settings`
+therefore refuses every change that is not explicitly allowed. There are three kinds of keys:
+
+- `RunSettings.LOCATION_KEYS` say where the run trains. They may change without a notice.
+- `RunSettings.MUTABLE_KEYS` affect only the steps that are still to come. They may change, and the run
+  reports each change.
+- All other keys are fixed. A key that is added later is fixed until someone lists it as mutable.
+
+For example, a recipe trained for 3 epochs on 2 peers with ``seed = 0``. Resuming it with ``--peers 4``
+changes a location key. ``--epochs 10`` changes a mutable key, and is reported. ``--seed 1`` is refused.
+Another seed would reshuffle the interrupted epoch, so the rest of that epoch would repeat some examples
+and skip others.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +46,7 @@ COUNT_KEYS = ("peers", "shards", "workers")
 
 
 def latest(folder: Path) -> Checkpoint:
-    """Load the latest valid checkpoint of a run's directory, or the given checkpoint directory.
+    """Load the latest valid checkpoint in a run's directory, or the checkpoint that ``folder`` is.
 
     Raises:
         BadCheckpoint: There is none, or all are corrupt.
@@ -104,7 +120,8 @@ def restorable_keys(stored: Mapping[str, Any], flags: Mapping[str, object]) -> d
 
     A checkpoint may come from someone else, so it must not choose what runs where: the section
     ``launch`` is dropped, and so are the resources that were meant for a cluster manager. If ``flags``
-    ask for a number of peers, that replaces the stored numbers and the stored ZooKeeper.
+    ask for a number of peers, the run starts its own cluster, so the stored numbers of peers and the
+    stored ZooKeeper are dropped too.
     """
     cluster = without_counts(stored.get("cluster", {}), flags)
     device = dict(stored.get("device", {}))
@@ -117,7 +134,7 @@ def restorable_keys(stored: Mapping[str, Any], flags: Mapping[str, object]) -> d
 
 
 def without_counts(cluster: Mapping[str, Any], flags: Mapping[str, object]) -> dict[str, Any]:
-    """Return the section ``cluster``, without its numbers of peers if ``flags`` has others."""
+    """Return the section ``cluster``, without its numbers of peers if ``flags`` set any of them."""
     dropped = (*COUNT_KEYS, "max_workers") if _has_counts(flags) else ()
     return {key: value for key, value in cluster.items() if key not in dropped}
 
@@ -129,7 +146,7 @@ def _has_counts(flags: Mapping[str, object]) -> bool:
 def load_resume(
     checkpoint: Checkpoint, task: Task, output: Path, stored: RunSettings, settings: RunSettings
 ) -> Resume:
-    """Like `Resume.load`, and record how the run's ``settings`` differ from the ``stored`` ones."""
+    """Load the state to resume from, and record how ``settings`` differ from the ``stored`` ones."""
     overrides = tuple(
         f"{key}={new if isinstance(new, str) else json.dumps(new)}"
         for key, _, new in _changes(stored.dump(), settings)
@@ -139,7 +156,10 @@ def load_resume(
 
 
 def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool) -> list[str]:
-    """Return notes on what a resumed run does differently; ``local`` if it starts local peers."""
+    """Return notes that tell the user what a resumed run does differently from the stored run.
+
+    ``local`` is True if the resumed run starts its peers on this machine.
+    """
     notes, manager = [], stored.launch.on
     if found := _changes(stored.dump(), settings):
         changed = ", ".join(f"{key} = {now!r} (was {before!r})" for key, before, now in found)
@@ -161,7 +181,11 @@ def _changes(stored: Mapping[str, object], settings: RunSettings) -> list[tuple[
 
 
 def _without_defaults(cluster: Mapping[str, object]) -> dict[str, object]:
-    """Return the stored cluster keys that differ from their defaults, so derived defaults can adapt."""
+    """Return the stored ``cluster`` keys without those that have their default value.
+
+    Some defaults depend on other keys. If such a key is omitted, it follows the keys that the user
+    changes when resuming.
+    """
     whole, kept = ClusterConfig.model_validate(cluster), dict(cluster)
     for key in cluster:
         less = {name: value for name, value in kept.items() if name != key}

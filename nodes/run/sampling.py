@@ -21,7 +21,10 @@ FIT_SAMPLE_STREAM = 10
 SCATTER_STREAM = 8
 BLOCK_ORDER_STREAM = 9
 MAX_PHILOX_KEYS = 4096
-"""Larger shuffles expand one Philox key with SplitMix64, which is 20 times as fast in NumPy."""
+"""The largest shuffle that draws all its sort keys from Philox.
+
+A larger shuffle expands one Philox key with SplitMix64, which is 20 times as fast in NumPy.
+"""
 _MASK = 0xFFFFFFFF
 
 
@@ -46,7 +49,7 @@ def random_words(seed: int, stream: int, index: int, count: int) -> npt.NDArray[
 def example_words(
     seed: int, stream: int, epoch: int, examples: npt.NDArray[np.int64], count: int
 ) -> npt.NDArray[np.uint32]:
-    """Return random words [examples, count]; a row depends on no other example's number.
+    """Return ``count`` random words for each example. They do not depend on the other examples.
 
     The Philox counter is (example, example's high bits and block, epoch, stream).
     """

@@ -1,4 +1,4 @@
-"""One run from its settings to its result; the base of a recipe's run and of a script's."""
+"""The base class that takes a recipe's or a script's run from its settings to its result."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def record_outcome(result: Result) -> Iterator[None]:
 
 
 class Session(ABC, Generic[T]):
-    """One run: prepare it, `run` it on an event loop, and `stop` or `cancel` it from that loop.
+    """One run. The caller prepares it, awaits `run`, and may `stop` or `cancel` it from that loop.
 
     Use it as a context manager: it locks the run's directory, and stops leftover peers on exit.
 
@@ -163,7 +163,7 @@ class Session(ABC, Generic[T]):
             self._exit_stack.callback(tracker.close)
 
     def _joins(self, settings: RunSettings) -> bool:
-        """Return True if the run uses an existing cluster, whose secret is then checked early."""
+        """Return True if the run uses an existing cluster, and check that its secret can be read."""
         if self._join is None and settings.cluster.zookeeper.address is None:
             if self._checkpoint is not None and self._checkpoint.stored is not None:
                 raise needs_storage(self._checkpoint)
@@ -177,7 +177,7 @@ class Session(ABC, Generic[T]):
         return True
 
     def _commit(self, plan: Plan[T], config: CheckpointConfig) -> Plan[T]:
-        """Adopt a plan: the run's directory now stays, and is uploaded if the output is a URL."""
+        """Adopt a plan, keep the run's directory from now on, and start uploading it if need be."""
         self._directory.keep()
         self.result.output = str(self.directory)
         if self._remote is not None:

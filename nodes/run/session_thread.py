@@ -85,14 +85,21 @@ class SessionRun:
                 self._loop.call_soon_threadsafe(self._handle_stop, reason, context=self._context)
 
     def stop_on_purpose(self, reason: str) -> None:
-        """Stop the run gracefully from any thread, unless it is already stopping."""
+        """Stop the run gracefully at the application's request, which is not treated as an error.
+
+        Any thread may call this. It does not escalate a stop that is already in progress.
+        """
         with self._lock:
             self.stopped_on_purpose = True
             if not self._stop_requests:
                 self.request_stop(reason)
 
     def call_back(self) -> None:
-        """Call the callbacks on this thread, where they cannot delay heartbeats, until the run ends."""
+        """Pass the run's events to the callbacks until the run ends.
+
+        The callbacks run on the calling thread, so that a slow callback cannot delay the event loop's
+        heartbeats.
+        """
         while self._callbacks and (event := self._mailbox.get()) is not None:
             for callback in self._callbacks:
                 try:
@@ -100,7 +107,7 @@ class SessionRun:
                     stop = callback(event)
                 finally:
                     self.in_callback = False
-                # Not any true value: a lambda may return what `file.write` does.
+                # Only True stops the run. A lambda may return a number, as `file.write` does.
                 if isinstance(stop, bool | np.bool_) and stop:
                     self.stop_on_purpose("a callback")
 
@@ -156,9 +163,8 @@ def run_in_thread(run: SessionRun) -> signal.Signals | None:
 def handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
     """Turn termination signals into stop requests, and yield the list of signals received.
 
-    Signals that the application ignores or handles are left alone, except SIGINT: an event loop's
-    handler
-    could not run while this thread blocks.
+    Signals that the application ignores or handles are left alone. The exception is a handler of
+    SIGINT, which is replaced because an event loop's handler could not run while this thread blocks.
     """
     received: list[signal.Signals] = []
     requests = SignalDebouncer()
@@ -184,7 +190,10 @@ def handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.
 
 
 def reraise_signal(received: signal.Signals, what: str, directory: Path) -> None:
-    """Deliver the signal that stopped ``what``, such as "run NAME", with its default behavior."""
+    """Raise `KeyboardInterrupt` for SIGINT, or send any other signal to this process again.
+
+    ``what`` names what the signal stopped, such as "run NAME", and ``directory`` holds its files.
+    """
     if received is signal.SIGINT:
         raise KeyboardInterrupt(f"{what} was stopped: see {directory}")
     os.kill(os.getpid(), received)

@@ -68,7 +68,7 @@ class CheckpointConfig(Section):
 
 
 class TrackingConfig(Section):
-    """The `tracking` section: where else the learning curves go. `""` unsets a key.
+    """The `tracking` section: the trackers that receive the learning curves. `""` unsets a key.
 
     Attributes:
         tensorboard: TensorBoard's log directory, on the driver's machine. Each run writes to a
@@ -131,7 +131,7 @@ class DilocoConfig(Section):
 
 
 class RunTrainConfig(Section):
-    """The keys of the `train` section that a script's run has, too.
+    """The keys of the `train` section that recipes and scripts share.
 
     Attributes:
         microbatches: The number of microbatches per step, unless the script sets it.
@@ -155,7 +155,7 @@ class RunTrainConfig(Section):
 
 
 class RunSettings(Section):
-    """The base of a recipe and of a script's settings. A checkpoint stores them, for a resume.
+    """The settings that recipes and scripts share. A checkpoint stores them for resuming.
 
     Attributes:
         mode: What workers push.
@@ -172,7 +172,7 @@ class RunSettings(Section):
     LOCATION_KEYS: ClassVar[str] = r"(cluster|launch|device|status|tracking)\."
     """Matches the keys that say where a run trains. A resumed run may change them without notice."""
     MUTABLE_KEYS: ClassVar[str] = r"(checkpoint|diloco)\.|train\.max_restarts$"
-    """Matches the other keys that a resumed run may change. It reports such changes."""
+    """Matches the other keys that a resumed run may change; see `nodes.run.resume`."""
 
     mode: Mode = "gradient"
     train: RunTrainConfig = Field(default_factory=RunTrainConfig)

@@ -1,4 +1,27 @@
-"""Draining: hands off a peer's slices and work, on an operator's request or before the peer exits."""
+"""Hands a peer's slices and work to other peers, on an operator's request or before the peer exits.
+
+A graceful shutdown (`Drain.run`) must lose no committed update that it can save. It therefore takes
+these steps in this order, and the peer keeps serving requests throughout:
+
+1. A shard registers as leaving, and waits until other shards have replaced it in its chains. This step
+   comes first because a complete handoff leaves nothing to save and no run to stop.
+2. The shard takes a checkpoint of each durable table of which it is still a replica.
+3. If the shard still holds the last replica of part of a run, it stops that run, and waits until the
+   driver has saved it. Otherwise the peer's worker finishes its work and leaves the run.
+
+The two branches of step 3 exclude each other. A run stops only at the end of its current step, and may
+need this peer's worker to get there, so the worker stays until the run is saved.
+
+For example, peers A and B are each a shard and a worker, and a run's slices have the chain [A, B]. A
+receives SIGTERM and registers as leaving. The leader takes A out of the chain, so A holds no last
+replica, and its worker leaves. The run continues on B. At step 700, B receives SIGTERM too. No shard
+can take its slices, so step 1 ends at once. B asks the scheduler to stop the run, and stays until the
+driver has fetched the weights and written a checkpoint. Had B exited right away, the run would have to
+resume from its last periodic checkpoint, perhaps that of step 400.
+
+The waits for a handoff and for a driver end after ``cluster.recovery_timeout``, or after
+`LEAVE_TIMEOUT` if the coordinator or the driver is unreachable.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +53,9 @@ log = logging.getLogger(__name__)
 
 @dataclass(eq=False, repr=False)
 class Drain:
-    """Empties one peer. `serve` must be running for `DrainPeer` requests to complete.
+    """Moves all slices and work off one peer.
+
+    A `DrainPeer` request can complete only while `serve` is running.
 
     Attributes:
         me: This peer.
@@ -93,7 +118,7 @@ class Drain:
         """Before a shutdown, hand this peer's slices off, and let its role finish its work.
 
         If this peer still holds a last replica of a run, stop the run and wait for the driver to
-        save it. Of a durable table that it could not hand off, take a last checkpoint.
+        save it. The module's docstring explains the order of the steps.
         """
         if self.durable is not None:
             self.durable.begin_shutdown()
@@ -111,10 +136,10 @@ class Drain:
             await self.role.leave(self.recovery_timeout)
 
     async def save_tables(self) -> None:
-        """Leave each durable table either saved, or to replicas that know that this peer is not one.
+        """Take a last checkpoint of each durable table of which this peer is still a replica.
 
-        A replica that stays is no reason to skip the checkpoint: it cannot take one before a
-        failover, and the coordinator may exit before that.
+        The checkpoint is needed even if another replica stays. That replica cannot take a checkpoint
+        until a failover has removed this peer, and the coordinator may exit before the failover.
         """
         if self.durable is None:
             return
@@ -228,7 +253,7 @@ class Drain:
         return "the coordinator" if not self._connected else None
 
     async def _save_blocker(self, driver: tuple[str, int] | None) -> str | None:
-        """Name the unreachable party that blocks saving the run: driver, coordinator or None.
+        """Return the name of the unreachable party that keeps the run from being saved, or None.
 
         During a coordinator outage, a responsive driver can still save the run. If the run's driver
         is unknown, any driver counts.

@@ -1,4 +1,4 @@
-"""Runs a stored run's driver as a child of a shard, so that no recipe can take the shard down."""
+"""Runs the driver of a detached run as a child of a shard, so that its crash spares the shard."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str 
 
 
 async def _watch(peer: Peer, child: Child, name: str) -> str | None:
-    """Wait until a driver exits, or has been out of the cluster for too long; say what went wrong."""
+    """Wait until a driver exits, or has been out of the cluster for too long.
+
+    Return a description of what went wrong, or None if the driver exited successfully.
+    """
     coordinator, patience = peer.coordinator, peer.config.cluster.recovery_timeout
     left = max(patience, MIN_START_TIMEOUT)
     while (code := child.process.poll()) is None:

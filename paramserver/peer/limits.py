@@ -8,13 +8,16 @@ import resource
 from pathlib import Path
 
 SHARD_MEMORY_FRACTION = 0.8
-"""The default share of the process's memory; the rest is for connections, snapshots and a worker."""
+"""The share of the process's memory that a shard offers by default.
+
+The rest is left for connections, snapshots and a worker.
+"""
 
 CGROUP_LIMITS = (
     Path("/sys/fs/cgroup/memory.max"),
     Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
 )
-"""A container's memory limit with cgroup v2 and v1."""
+"""The files that hold a container's memory limit in cgroup v2 and in cgroup v1."""
 
 
 def default_shard_memory() -> int:

@@ -24,14 +24,14 @@ from paramserver.rpc.requests import Request, Response, handles
 log = logging.getLogger(__name__)
 
 MAX_ROUNDS = 5
-"""Rounds of one exchange. The map keeps changing only while the coordinator also delivers it."""
+"""The most rounds of one exchange. Another round is needed only if the map changed meanwhile."""
 MAX_TRIES = 3
-"""Tries per shard and round: a new map may close the connection to it."""
+"""The attempts to reach a shard in one round. A new map may close the connection to that shard."""
 
 
 @dataclass(eq=False, repr=False)
 class MapExchange:
-    """Brings the shards with a storage to the newest map that any of them has.
+    """Gives all shards that have a storage the newest cluster map that any of them has.
 
     Attributes:
         me: This peer.
@@ -65,7 +65,7 @@ class MapExchange:
             await self.exchange()
 
     def _shards(self) -> dict[PeerId, str]:
-        """Return the other shards' addresses; none if the cluster has no durable table."""
+        """Return the other shards' addresses, or an empty dict if the cluster has no durable table."""
         cluster_map = self.view.map
         shards = {
             member.id: member.address
@@ -100,7 +100,7 @@ class MapExchange:
         probe = await self.pool.request(address, Probe(), timeout=self.timeout)
         mine = self.view.map
         if (probe.name, probe.incarnation) != shard:
-            return  # its successor may belong to a new cluster
+            return  # the process that now has this address may belong to a new cluster
         if probe.map_revision < mine.revision:
             await self.pool.request(address, OfferMap(mine.dump()), timeout=self.timeout)
         elif probe.map_revision > mine.revision:
@@ -115,7 +115,11 @@ class MapExchange:
         return Response(OfferMapReply())
 
     async def _accept(self, cluster_map: ClusterMap) -> None:
-        """Adopt a map. The coordinator goes first: a map that it sent later would look rolled back."""
+        """Adopt a map from another shard, after giving the coordinator time to deliver it.
+
+        If this peer adopted the map first, an older map that the coordinator has yet to deliver would
+        look like a rollback of the coordinator's state.
+        """
         if self.coordinator.state == "connected":
             await self.view.changes.until(
                 lambda: self.view.map.revision >= cluster_map.revision,

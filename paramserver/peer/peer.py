@@ -1,4 +1,4 @@
-"""A peer's lifecycle: builds its components, starts them in order, and shuts them down."""
+"""The lifecycle of a peer, which builds its components, starts them in order, and shuts them down."""
 
 from __future__ import annotations
 
@@ -316,7 +316,11 @@ class Peer:
 
     @property
     def _rejoin_grace(self) -> float:
-        """Seconds in which peers may rejoin from before a restart of the coordinator hosted here."""
+        """The seconds for which the leader waits for peers to rejoin after the coordinator restarts.
+
+        The value is 0 unless this peer is a candidate that hosts the coordinator on a fixed port,
+        because only then can the peers of an earlier coordinator find this one.
+        """
         if not self._hosts_coordinator or not self._candidate or not self.config.cluster.port:
             return 0.0
         slowest = STORE_CONNECT_TIMEOUT_FRACTION + RECONNECT_BACKOFF_FRACTION

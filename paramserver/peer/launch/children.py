@@ -59,7 +59,7 @@ class Child:
                 os.sched_setaffinity(self.process.pid, command.cores)
 
     def send_bootstrap(self, bootstrap: BootstrapInfo | bytes) -> None:
-        """Send the address and the secret; bytes are forwarded without being decoded here."""
+        """Send the child its cluster's address and secret. Bytes are forwarded unchanged."""
         line = bootstrap if isinstance(bootstrap, bytes) else bootstrap.encode()
         with contextlib.suppress(BrokenPipeError):  # the child exited; its exit code says why
             os.write(self._lifeline, line)

@@ -20,10 +20,11 @@ MAX_LOG_BYTES = 64 << 10
 
 @dataclass(frozen=True, slots=True)
 class PeerCommand:
-    """A peer's command: ``python -m module arguments``, and an option that names its bootstrap.
+    """The command that runs a peer, which is ``python -m module arguments``.
 
-    That option is ``--lifeline FD`` (see `paramserver.peer.launch.lifeline`) or ``--bootstrap FILE``
-    (see `paramserver.peer.launch.bootstrap`).
+    The launcher adds an option that tells the peer where to read its `BootstrapInfo`. That option is
+    ``--lifeline FD`` (see `paramserver.peer.launch.lifeline`) or ``--bootstrap FILE`` (see
+    `paramserver.peer.launch.bootstrap`).
 
     Attributes:
         module: The module to run.
@@ -40,7 +41,7 @@ class PeerCommand:
     gpus: float = 0.0
 
     def with_options(self, *options: str) -> list[str]:
-        """Return the arguments with further options; those after ``--`` belong to a script."""
+        """Return the arguments with ``options`` inserted before any ``--``, which starts a script."""
         at = self.arguments.index("--") if "--" in self.arguments else len(self.arguments)
         return [*self.arguments[:at], *options, *self.arguments[at:]]
 
@@ -49,7 +50,7 @@ class PeerCommand:
         return [sys.executable, *safe_path(), "-m", self.module, *self.with_options(*options)]
 
     def encode(self) -> str:
-        """Encode what another machine needs as JSON, which every version can parse."""
+        """Encode the module, arguments and environment as JSON, which every version can parse."""
         return json.dumps([self.module, self.arguments, dict(self.environment)])
 
     @classmethod
@@ -123,7 +124,8 @@ class Launcher(Protocol):
     The methods block for a bounded time, and are never called concurrently. A process may have
     several launchers at once; a connection or local cluster manager that they share lives until it
     exits. No peer may outlive this process for long, even after SIGKILL. A launched peer exits by
-    itself when its driver is gone, so only what is still queued needs care.
+    itself when its driver is gone, so a launcher only has to clean up the requests that are still
+    queued.
 
     Attributes:
         poll_interval: Seconds between calls of `poll`.

@@ -1,8 +1,21 @@
-"""The lifeline: a pipe from a launcher to a child, which makes the child exit with the launcher.
+"""The lifeline is a pipe from a launcher to its child, which makes the child exit with the launcher.
 
-The launcher writes `BootstrapInfo` as one line, and keeps the pipe open. However the launcher exits,
-the child reads EOF and shuts down. A stopped child cannot read, so Linux also kills it with a
-parent-death signal.
+No launched peer may outlive its launcher, even if the launcher is killed with SIGKILL and runs no
+cleanup. An orphan would keep its memory, its GPU and its port forever. The launcher therefore writes
+one line of `BootstrapInfo` to the pipe, and keeps the write end open. The kernel closes that end
+however the launcher exits. Three mechanisms cover all cases:
+
+1. The child reads EOF, and shuts down without draining (`watch_lifeline`). This is also how a launcher
+   stops a child on purpose, and it works through ``srun`` on another machine.
+2. A stopped or hung child cannot read. It has therefore asked Linux for SIGKILL when its parent exits
+   (`die_with_launcher`).
+3. Linux sends no signal if the parent had exited before that request. The child therefore checks the
+   pipe for a hangup after it has made the request.
+
+For example, ``paramserver train`` starts peer-0 and peer-1, and is killed 2 s later. peer-0 is already
+running, so Linux kills it. peer-1 is still importing its modules, and has not asked for the signal yet.
+It asks 1 s later, finds the pipe closed, and exits. If it checked the pipe before asking, the launcher
+could die between the two calls, and the signal would never come.
 """
 
 from __future__ import annotations
@@ -22,7 +35,7 @@ MAX_BOOTSTRAP_BYTES = 65536
 """Maximum size of an encoded `BootstrapInfo`."""
 SHUTDOWN_TIMEOUT = 2.0
 """Seconds within which a child exits after its launcher."""
-PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have none
+PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have no parent-death signal
 
 
 def read_bootstrap_info(fd: int) -> BootstrapInfo:

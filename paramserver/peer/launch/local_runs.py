@@ -36,7 +36,7 @@ class LocalRun:
 
 @dataclass(frozen=True, slots=True)
 class LauncherRef:
-    """Where a `LocalRun` is stored: the launcher's host, process ID and memfd descriptor."""
+    """The location of a `LocalRun`, given by the launcher's host, process ID and memfd descriptor."""
 
     host: str
     pid: int

@@ -1,4 +1,4 @@
-"""The lines of a launched peer's output that are meant for the user at the driver."""
+"""Finds the lines of a launched peer's output that the driver shows to the user."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from paramserver.peer.launch.launcher import PeerStatus
 PROGRESS_PREFIX = "first start: "
 """Marks the lines in which a peer explains a slow startup."""
 ERROR_PREFIX = "paramserver: "
-"""Mark the line with which a command fails."""
+"""The prefix of the line in which a command reports the error that ends it."""
 MAX_QUOTED = 300
-"""Maximum characters quoted from any other line."""
+"""The most characters that are quoted from a last line without `ERROR_PREFIX`."""
 _NOT_INSTALLED = re.compile(r"No module named '?(nodes|paramserver)\b")
 
 

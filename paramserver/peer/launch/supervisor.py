@@ -1,4 +1,4 @@
-"""Follows a run's peers through their launcher: restarts them, and reports queues and errors."""
+"""Supervises a run's peers through their launcher: restarts them, and reports queues and errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,11 @@ NOTICE_INTERVAL = 30.0
 """Seconds between notices about peers in the cluster manager's queue."""
 
 Verdict = Literal["healthy", "crashed", "final"]
-"""About a peer that has exited: it had done useful work, it had not, or it must not be restarted."""
+"""The caller's judgment of a peer that has exited.
+
+"healthy" means that the peer had done useful work, which resets its count of crashes. "crashed" means
+that it had not. "final" means that it must not be restarted.
+"""
 
 
 class Supervisor:
@@ -51,8 +55,8 @@ class Supervisor:
         recovery_timeout: Seconds for which a new leader waits for missing replicas before it
             declares them lost. After a cluster manager starts a replacement, the run waits that much
             longer.
-        review: Judges a peer that has exited, instead of its uptime; None leaves that peer to the
-            uptime. The caller then also decides whether the run can go on without ``workers``.
+        review: Returns the `Verdict` on a peer that has exited, or None to judge the peer by its
+            uptime. A caller that passes ``review`` must itself end a run that has no workers left.
 
     Attributes:
         gone: The peers that will not be restarted, each with the error that ended it.
@@ -238,7 +242,7 @@ class Supervisor:
             self.replaced += 1
 
     def _watch_queue(self, statuses: Mapping[str, PeerStatus], now: float) -> None:
-        """Show and bound the wait for the peers that the run needs to start, or to go on."""
+        """Report the queued peers that the run is waiting for, and fail if the wait takes too long."""
         pending = [status for status in statuses.values() if status.state == "pending"]
         running = {name for name, status in statuses.items() if status.state == "running"}
         roles = zip((self._workers, self._shards or self._workers), self.needed, strict=True)
@@ -271,7 +275,7 @@ class Supervisor:
             )
 
     def _save_logs(self, name: str) -> str:
-        """Return a peer's output, and append that of a remote peer to its log file here."""
+        """Return a peer's output. If the peer is remote, also append it to the local log file."""
         output = self._launcher.logs(name)
         if output and self._bootstrap.remote:
             try:

@@ -1,4 +1,10 @@
-"""One `Launcher` per cluster manager. Each is loaded on demand, because it imports an extra."""
+"""The implementations of `Launcher`, one for this machine and one for each cluster manager.
+
+A launcher only starts, observes and stops peers. The decision to restart a peer belongs to
+`paramserver.peer.launch.supervisor`. Start reading at `local`, which is the simplest launcher. The
+subpackages `ray`, `spark`, `slurm` and `kubernetes` contain the others. `create_launcher` imports a
+launcher only when a run selects it, because most launchers need an optional dependency.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,7 @@ MANAGERS = {
     "slurm": ("SlurmLauncher", None),
     "kubernetes": ("KubernetesLauncher", "kubernetes"),
 }
-"""The class in each cluster manager's module, and the package that it needs."""
+"""The name of each launcher's class and the package that it needs, by the value of ``--on``."""
 
 
 def create_launcher(job: LaunchJob) -> Launcher:

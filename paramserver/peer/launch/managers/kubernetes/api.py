@@ -24,7 +24,10 @@ def in_pod() -> bool:
 
 
 class Api:
-    """One namespace of the cluster that the kubeconfig, or else the pod's service account, names.
+    """A client for one namespace of a Kubernetes cluster.
+
+    The cluster is the one in the kubeconfig. In a pod without a kubeconfig, it is the pod's own
+    cluster.
 
     Attributes:
         url: The API server's URL.

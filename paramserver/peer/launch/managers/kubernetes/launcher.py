@@ -47,7 +47,11 @@ log = logging.getLogger(__name__)
 PENDING_DEADLINE = 20.0
 """Seconds for which a Job without a running peer outlives its driver."""
 RUNNING_DEADLINE = 6 * 3600.0
-"""The same for other Jobs. It is long, so that an outage of the API server ends no peer."""
+"""Seconds for which a Job with a running peer outlives its driver.
+
+The deadline is long so that no peer is ended during an outage of the API server, when the driver cannot
+extend it.
+"""
 MAX_LOG_LINES = 500
 PERMISSIONS = {
     "jobs": ("create", "list", "patch", "deletecollection"),
@@ -194,7 +198,7 @@ class KubernetesLauncher:
         return list(self._api.request("GET", resource, labelSelector=self._selector)["items"])
 
     def _refusal(self, job: str) -> PeerStatus | None:
-        """Return why the Job controller last failed to create a pod, if it did."""
+        """Return a status that says why the Job controller last failed to create a pod, or None."""
         selector = f"involvedObject.name={job},reason=FailedCreate"
         events = self._api.request("GET", "events", fieldSelector=selector)["items"]
         return refusal_status(events[-1]["message"]) if events else None

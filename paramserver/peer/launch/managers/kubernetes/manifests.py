@@ -1,4 +1,4 @@
-"""The Job and the Secret that run some of a run's peers, as JSON objects. No I/O."""
+"""Builds the Job and the Secret for a group of peers as JSON objects. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FINISHED_TTL = 15
 
 
 def group_peers(names: Sequence[str]) -> list[list[str]]:
-    """Split peers into Jobs. ``x-0`` to ``x-N`` share one, because only their index differs."""
+    """Split peers into Jobs. Peers ``x-0`` to ``x-N`` share a Job, as they differ only by index."""
     groups: dict[str, list[str]] = {}
     for name in names:
         prefix, _, index = name.rpartition("-")

@@ -19,7 +19,7 @@ def define_actor() -> Any:
     import ray
 
     class PeerActor:
-        """Runs one process at a time, from Ray's main thread, with which the process dies."""
+        """Runs one peer process at a time. Linux kills that process when the actor exits."""
 
         def __init__(self) -> None:
             self._child: Any = None

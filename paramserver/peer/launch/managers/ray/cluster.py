@@ -28,7 +28,7 @@ _lock = threading.Lock()
 
 
 def connect(address: str | None) -> str:
-    """Connect to Ray, unless this process already is. The connection lasts until it exits.
+    """Connect to Ray, unless this process is already connected. The connection lasts until it exits.
 
     Args:
         address: As for ``ray.init``. By default ``RAY_ADDRESS``, or else the cluster that ``ray
@@ -134,7 +134,7 @@ def _initialize(address: str | None) -> None:
 
 @contextlib.contextmanager
 def _quiet_settings(*, local: bool) -> Iterator[None]:
-    """Override what ``ray.init`` has no argument for, or reads when Ray is imported."""
+    """Temporarily patch the settings of Ray that cannot be passed to ``ray.init`` as arguments."""
     from ray._private import node, ray_constants, worker
 
     def nothing(*_: object, **__: object) -> None:

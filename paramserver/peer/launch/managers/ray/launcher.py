@@ -99,7 +99,7 @@ class RayLauncher:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Request the missing actors, and say why those without a node have to wait."""
+        """Request the missing actors, and record why each peer that has no node must wait."""
         pending = {n: peer for n, peer in self._peers.items() if peer.status.state == "pending"}
         # No worker can train without the shards, so none may get ahead of them in Ray's queue.
         shards = {name for name in pending if name.startswith("shard-")}

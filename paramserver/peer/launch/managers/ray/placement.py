@@ -16,7 +16,7 @@ Resources = Mapping[str, float]
 EPSILON = 1e-4
 """The precision of Ray's resource accounting."""
 MAX_NODES = 4096
-"""More nodes of one type than any run has peers."""
+"""The most nodes of one type that are counted. No run has this many peers."""
 
 
 @dataclass(frozen=True, slots=True)

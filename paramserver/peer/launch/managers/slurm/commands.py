@@ -14,7 +14,7 @@ from paramserver.peer.launch.launcher import LaunchJob
 COMMAND_TIMEOUT = 120.0
 """Seconds to wait for a command. Slurm's own timeouts are shorter by default."""
 STARTED = "started by Slurm on "
-"""Begins the first line that a peer's script prints; the node's name follows."""
+"""The start of the first line that a peer's script prints. The node's name follows it."""
 _CLUSTER_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT", "SLURM_CLUSTERS")
 _NOISE = re.compile(r"^(\w+: (error|fatal): |allocation failure: |Batch job submission failed: )+")
 _UNREACHABLE = re.compile(
@@ -23,7 +23,7 @@ _UNREACHABLE = re.compile(
 
 
 class Refused(NotReady):
-    """Slurm responded, and refused a request."""
+    """Slurm was reachable, but refused a request."""
 
 
 def environment() -> dict[str, str]:

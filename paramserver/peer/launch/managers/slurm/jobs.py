@@ -1,4 +1,4 @@
-"""One batch job per peer, so that peers queue, are preempted and come back independently."""
+"""Submits one batch job per peer, so that each peer is queued, preempted and restarted by itself."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from paramserver.peer.launch.managers.slurm.nodes import (
 )
 
 MIN_QUERY_INTERVAL, MAX_QUERY_INTERVAL = 1.0, 30.0
-"""Seconds between calls of ``squeue``: just after a change, and once nothing changes."""
+"""The seconds between calls of ``squeue``, which grow while no job changes its state."""
 SPREAD_TIMEOUT = 20.0
 """Seconds for which a job waits for its own half of the nodes, before it takes any node."""
 MAX_EXCLUDE_LENGTH = 100_000
-"""Linux limits one argument to 128 KiB."""
+"""The longest list of nodes to pass to ``--exclude``. Linux limits one argument to 128 KiB."""
 BOOTSTRAP_FILE = "bootstrap.json"
 _QUEUED = frozenset({"PENDING", "CONFIGURING", "SUSPENDED"})
 _LOST = frozenset({"BOOT_FAIL", "CANCELLED", "DEADLINE", "NODE_FAIL", "PREEMPTED", "REVOKED"})
@@ -76,7 +76,10 @@ def query_interval(unchanged: float) -> float:
 
 @dataclass(slots=True)
 class _Submission:
-    """A peer's latest job. ``spread_until`` is when to stop excluding nodes, if it excludes any."""
+    """The latest batch job of a peer.
+
+    If the job excludes half of the nodes, ``spread_until`` is the time at which it stops doing so.
+    """
 
     job_id: str
     output: Path
@@ -85,7 +88,7 @@ class _Submission:
     error: str = ""
 
     def current(self) -> PeerStatus:
-        """Return the status; output shows that the job has started before ``squeue`` does."""
+        """Return the job's status. A job with output is running, even if ``squeue`` lags behind."""
         queued = self.status.state == "pending" and self.status.detail != "suspended"
         return PeerStatus("running") if queued and read_tail(self.output) else self.status
 
@@ -133,7 +136,7 @@ class BatchJobs:
         return self._nodes
 
     def _options(self, name: str) -> list[str]:
-        """Return the options for a peer's resources. The user's come last, and so take effect."""
+        """Return the options for a peer's resources. The user's options come last, so they win."""
         config = self._job.config.slurm
         values = {
             "partition": config.partition,
@@ -218,7 +221,7 @@ class BatchJobs:
                 self._review(one, now)
 
     def _review(self, one: _Submission, now: float) -> None:
-        """Deal with a job that waits in vain, or that failed without a word."""
+        """Release or cancel a job that cannot start, and explain a job that failed without output."""
         status = one.status
         if status.state == "pending":
             never = _NEVER.fullmatch(status.detail)

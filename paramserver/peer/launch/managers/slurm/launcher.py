@@ -1,4 +1,4 @@
-"""Chooses between batch jobs and job steps, and keeps the files of either."""
+"""The `Launcher` for Slurm, which runs the peers either as batch jobs or as job steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The compute nodes of a partition or an allocation: their size, and the route to them."""
+"""Lists the compute nodes of a partition or an allocation, and finds the driver's address for them."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def check_capacity(job: LaunchJob, nodes: Sequence[SlurmNode], where: str) -> No
 def driver_address(nodes: Sequence[SlurmNode]) -> str:
     """Return this machine's address on the network of the nodes.
 
-    A login node's own name often belongs to its public interface, which they cannot reach.
+    A login node's own name often belongs to its public interface, which the nodes cannot reach.
     """
     found = []
     for node in nodes[:MAX_LOOKUPS]:

@@ -35,7 +35,7 @@ from paramserver.peer.launch.managers.slurm.nodes import (
 SPREAD_TIMEOUT = 5
 """Seconds for which a step waits for the node that was chosen for it, before it takes any node."""
 FIRST_SPECIAL_STEP = 0xFFFFFFF0
-"""Steps with such IDs, like the interactive shell of ``salloc``, occupy no resources."""
+"""Steps with this ID or a higher one, such as the shell of ``salloc``, occupy no resources."""
 SIGNAL_BASE = 128
 """``srun`` exits with this plus the number of the signal that killed its task."""
 
@@ -54,7 +54,7 @@ def parse_allocation(details: str) -> list[tuple[str, int, int, int]]:
 
 @dataclass(slots=True)
 class _Step:
-    """A peer's latest ``srun``. ``node`` is the one requested, and ``host`` the one it got."""
+    """The latest ``srun`` of a peer. It asked for ``node``, and runs on ``host``."""
 
     process: subprocess.Popen[bytes]
     output: Path
@@ -166,7 +166,7 @@ class JobSteps:
         if step.host is not None:
             if code is None:
                 return PeerStatus("running", host=step.host)
-            if code == 0:  # no peer ends like that, but srun does when the node fails
+            if code == 0:  # a peer never exits with 0, but srun does when the node fails
                 return PeerStatus("exited", "its job step ended", host=step.host)
             code = SIGNAL_BASE - code if code > SIGNAL_BASE else code
             return PeerStatus("exited", exit_code=code, host=step.host)

@@ -34,7 +34,7 @@ QUEUED = PeerStatus("pending", "tasks are queued or starting")
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """One peer's job: its `JavaFutureAction`, its task's report, and the preferred executor."""
+    """The Spark job of one peer, with its `JavaFutureAction`, its report and its preferred executor."""
 
     future: Any
     report: TaskReport
@@ -77,7 +77,7 @@ class SparkLauncher:
         return self._host
 
     def _check_slots(self) -> None:
-        """Raise `NotReady` unless all peers together, and those with a GPU, will ever fit."""
+        """Raise `NotReady` if the application can never have enough task slots for the peers."""
         sizes = sorted(self._sizes.values(), key=lambda size: size.gpus)
         without_gpu = sum(size.gpus < sizes[-1].gpus for size in sizes)
         needs = {sizes[-1]: self._job.min_peers - without_gpu, sizes[0]: self._job.min_peers}
@@ -166,7 +166,7 @@ class SparkLauncher:
             context._jsc.clearJobGroup()
 
     def poll(self) -> Mapping[str, PeerStatus]:
-        """Return what the tasks have reported, and ask Spark about those that have not."""
+        """Return each peer's status from its task's reports, or from Spark if it has sent none yet."""
         if self._server is None:
             return {}
         live = [one for one in self._requests.values() if one.report.status.state != "exited"]

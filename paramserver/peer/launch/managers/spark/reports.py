@@ -19,13 +19,13 @@ from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerStatus
 OUTPUT_BYTES = 8 << 10
 """Maximum bytes of a peer's output in one line."""
 MAX_LINE_BYTES = 8 * OUTPUT_BYTES
-"""JSON needs up to six bytes for one."""
+"""The longest line that the launcher accepts. JSON may escape one byte of output as six bytes."""
 MAX_READS = 16
-"""Reads per connection and poll, so that a poll ends however much a task sends."""
+"""The most reads per connection in one poll, so that a poll ends however much a task sends."""
 MAX_STRANGERS = 256
 """Maximum connections that have not sent a valid token yet; the oldest are closed."""
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 10}
-"""Detects within a minute that the other end's machine is gone."""
+"""TCP keepalive settings that detect within a minute that the other machine is gone."""
 LOST = "its executor or task ended"
 
 

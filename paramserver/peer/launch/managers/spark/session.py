@@ -94,7 +94,11 @@ def _check_master(master: str) -> None:
 
 
 def _create_in_thread(settings: dict[str, str], log: Path, timeout: float) -> Any:
-    """Bound the wait. On the main thread, PySpark would also take over SIGINT."""
+    """Create a `SparkContext` on another thread, and wait at most ``timeout`` seconds for it.
+
+    The thread makes the timeout possible. It also keeps PySpark from replacing the handler of SIGINT,
+    which PySpark does on the main thread.
+    """
     created: Future[Any] = Future()
 
     def create() -> None:
@@ -153,8 +157,8 @@ def _create(settings: dict[str, str], log: Path) -> Any:
 class InterruptShield:
     """Keeps the JVM of ``spark-submit`` alive at Ctrl-C, so that the run can be saved.
 
-    That JVM is this process's parent, and receives the terminal's SIGINT too. A context manager
-    for which several launchers may overlap.
+    That JVM is this process's parent, and receives the terminal's SIGINT too. This class is a context
+    manager. Several launchers may be inside it at once, and the last to leave restores the handler.
     """
 
     _lock: ClassVar = threading.Lock()

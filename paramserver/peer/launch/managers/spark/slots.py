@@ -1,4 +1,4 @@
-"""How many peers a Spark application can run, and on which executors. No I/O."""
+"""Computes how many peers a Spark application can run, and on which executors. It does no I/O."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def default_size(settings: Settings) -> TaskSize:
 
 
 def task_size(settings: Settings, cpus: int, gpus: float) -> TaskSize:
-    """Return what a peer's task reserves: the default if that is enough, and else what it needs.
+    """Return the resources that a peer's task reserves, which are the default ones if they suffice.
 
     Raises:
         NotReady: The executors have no GPUs.
-        UserError: That needs a resource profile, which local mode does not support.
+        UserError: The task needs a resource profile, which local mode does not support.
     """
     default = default_size(settings)
     if gpus and not float(settings.get(EXECUTOR_GPUS, 0)):
