@@ -1,1 +1,15 @@
-"""Training a recipe: its `Task`, local or existing clusters, resuming, and the Python API."""
+"""The driver's side of training a recipe, for the commands and for the Python API.
+
+Gradients are computed in `nodes.builtin.worker`. Starting or joining a cluster is the same for scripts,
+and is done in `nodes.run`. Start reading at `session`, and then read `task`.
+
+    session        loads the data, plans the run, and drives it
+    task           translates a recipe into the run specification that the cluster executes
+    resume         checks that a checkpoint matches the recipe and the data
+    sanity_checks  warns of suspicious data, and suggests a learning rate after divergence
+    best_weights   restores the weights of the best validation
+    library        `paramserver.train`, `paramserver.Runner` and `paramserver.evaluate`
+    arguments      turns the arguments of those functions into a recipe
+    notebook       shows their messages and results, also in Jupyter
+    detached/      runs whose driver is hosted by the cluster
+"""

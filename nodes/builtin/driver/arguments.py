@@ -39,7 +39,7 @@ SHORTHANDS = {"label": "data.label", "device": "device.select", **PEER_KEYS}
 def sort_sources(
     caller: str, recipe: RecipeSource | InMemoryData | None, data: InMemoryData | None
 ) -> tuple[RecipeSource | None, InMemoryData | None]:
-    """Return the recipe and the data among the arguments of the function ``caller``.
+    """Return (recipe, data) from the arguments of ``caller``, whose first argument may be either.
 
     Raises:
         UserError: There is neither, the data is given twice, or a type is wrong.

@@ -1,4 +1,4 @@
-"""`early_stopping.restore_best`: the weights of the best validation become the run's model."""
+"""Makes the weights of the best validation the run's model, for `early_stopping.restore_best`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def restore_best_weights(task: RecipeTask, result: Result, directory: Path
 
 
 def _save(task: RecipeTask, path: Path, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
-    """Replace a model file atomically: it is never without its rows."""
+    """Replace a model file atomically, so that no reader sees it without its sparse rows."""
     if not rows:
         task.save(path, weights, {})
         return
@@ -68,7 +68,10 @@ class _FileReader:
 async def _evaluate(
     task: RecipeTask, weights: Floats, rows: Mapping[str, MappedRows]
 ) -> list[bytes]:
-    """Return the metric states of the test split; the task can be cancelled between ranges."""
+    """Evaluate the test split, and return a metric state for each range of examples.
+
+    The coroutine can be canceled between two ranges.
+    """
     examples, payloads = len(task.dataset.test), []
     engine = open_engine("numpy")
     kind = SparseModelCompute if rows else ModelCompute

@@ -37,8 +37,7 @@ class TrainResult(Result):
     """The result of `paramserver.train`: the fields of `Result`, plus the trained model.
 
     ``history`` has one list per metric, with a value for each epoch:
-    ``plt.plot(result.history["loss"])``
-    or ``pandas.DataFrame(result.history)``.
+    ``plt.plot(result.history["loss"])`` or ``pandas.DataFrame(result.history)``.
     """
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""Resuming a recipe from a checkpoint: which settings must match, and which may change."""
+"""Resumes a recipe from a checkpoint. `nodes.run.resume` explains which settings may change."""
 
 from __future__ import annotations
 
@@ -131,12 +131,16 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
 
 
 def without_operators_rate(checkpoint: Checkpoint) -> Checkpoint:
-    """Drop the rate that `recipe_of` has moved into the recipe, or it would override ``--set``."""
+    """Return the checkpoint without the learning rate that ``paramserver runs set`` gave the run.
+
+    `recipe_of` has already moved that rate into the recipe. If the checkpoint kept it, it would
+    override a rate from ``--set``.
+    """
     return replace(checkpoint, run={**checkpoint.run, "learning_rate": None})
 
 
 def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the data section, with in-memory data found in a run directory that has moved."""
+    """Return the `data` section, with the paths of saved in-memory data updated if the run moved."""
     home, moved = owning_directory(checkpoint), dict(data)
     for key in SOURCE_KEYS:
         path = parse_location(data[key] or "")

@@ -31,11 +31,10 @@ MAX_LISTED_NAMES = 5
 def untrained_loss(
     model: Model, dataset: Dataset, seed: int, class_weights: Floats | None = None
 ) -> float | None:
-    """Return the reference loss for divergence detection; None for unusual loss functions.
+    """Return the reference loss for divergence detection, or None for an unusual loss function.
 
-    It is the loss of the best constant prediction, or that of the initial weights if that is
-    greater, as
-    happens with unstandardized features.
+    The reference is the loss of the best constant prediction, or the loss of the initial weights if
+    that is greater. The latter happens with unstandardized features.
     """
     (head, *others) = model.heads
     usual = head.loss in ("cross_entropy", "mean_squared_error")
@@ -54,7 +53,7 @@ def untrained_loss(
 
 
 class _SparseTable(NamedTuple):
-    """One sparse table of a reader; it is empty if there is no reader."""
+    """One sparse table, whose rows come from a `RowReader`. Without a reader, all rows are zero."""
 
     reader: RowReader | None
     name: str
@@ -98,8 +97,10 @@ def suggest_learning_rate(
 
 
 def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
-    """Return the rate of the last stable epochs if it was lower than the final one, else a tenth
-    of it.
+    """Return a learning rate with which to resume a run that diverged.
+
+    If the last stable epochs had a lower rate than the final one, return that lower rate. Otherwise
+    return a tenth of the final rate.
     """
     ends = [
         end

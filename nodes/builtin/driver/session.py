@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 def _publish(dataset: Dataset, location: str | None) -> None:
-    """Copy a dataset to the shared cache; a failure only costs the driver's bandwidth."""
+    """Copy a dataset to the shared cache. If that fails, the workers fetch it from the driver."""
     try:
         if location is not None:
             SharedCache(location, dataset.fingerprint()).publish(dataset.store)
@@ -126,9 +126,7 @@ class TrainingSession(Session[RecipeTask]):
         self.result.status, self.result.settings = "detached", recipe.dump()
 
     def _write_recipe(self, recipe: Recipe) -> None:
-        """Save the explicitly set keys as the run's recipe file, unless the user's own file is
-        there.
-        """
+        """Save the explicitly set keys as the run's recipe file, unless the user wrote that file."""
         path = self.directory / RECIPE_FILE
         try:
             with path.open("rb") as file:

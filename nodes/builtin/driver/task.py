@@ -214,7 +214,7 @@ class RecipeTask:
         return self.has_diverged_with_rows(weights, None)
 
     def has_diverged_with_rows(self, weights: Floats, rows: RowReader | None) -> bool:
-        """Like `has_diverged`; see `paramserver.training.task.SparseTask`."""
+        """Return True if the loss on a training sample has exploded, with sparse rows from ``rows``."""
         if self.untrained_loss is None or self.model.size > MAX_PROBED_PARAMETERS:
             return False
         return exploded(sample_loss(self.model, self.dataset, weights, rows), self.untrained_loss)

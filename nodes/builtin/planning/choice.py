@@ -16,21 +16,24 @@ from paramserver.monitor.planning.timings import Link, Timings
 from paramserver.monitor.planning.traffic import Cluster
 
 MIN_GAIN = 1.2
-"""A less exact mode must be this much faster, and so must a cluster: the model is no more accurate."""
+"""The speedup that justifies a less exact mode, or a cluster instead of one machine.
+
+The cost model is not accurate enough to predict smaller differences.
+"""
 MIN_GAIN_OF_SIZE, MIN_GAIN_OF_LOCAL_STEPS = 1.1, 1.05
 PREFERRED_LOCAL_STEPS = 20
-"""Fewer are suggested only for a run that is too short for these."""
+"""The fewest local steps to suggest, unless the run is too short for this many."""
 ONE_MACHINE = Cluster(workers=1, shards=1, replicas=1, colocated=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """A variant on some of a cluster's workers.
+    """One variant of a recipe, trained on a given number of a cluster's workers.
 
     Attributes:
         variant: Its mode and codec.
         workers: The number of workers.
-        settings: The variant's, and those that suit this number.
+        settings: The variant's settings, and those that suit this number of workers.
         prediction: Its speed.
         rounds: In DiLoCo, the rounds of the whole run.
     """
@@ -176,7 +179,11 @@ class Planner:
 
 
 def _choose(options: Sequence[Option], one_machine: Prediction) -> Option | None:
-    """Return the most exact mode that is nearly the fastest, on no more workers than it needs."""
+    """Return the best option, or None if no option is clearly faster than one machine.
+
+    The best option has the most exact mode that is nearly the fastest, and no more workers than it
+    needs.
+    """
     by_variant: dict[str, list[Option]] = {option.variant.name: [] for option in options}
     for option in options:
         gains = option.prediction.seconds * MIN_GAIN <= one_machine.seconds

@@ -30,9 +30,9 @@ from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update, state_count
 
 MAX_BATCH_SIZE, MAX_ELEMENTS = 1024, 1 << 21
-"""Larger minibatches and tables are extrapolated."""
+"""The largest minibatch and table that are timed. Times for larger ones are extrapolated."""
 DIVISORS = (64, 16, 4, 2, 1)
-"""The parts of the batch size for which a gradient is timed."""
+"""A gradient is timed for the batch size divided by each of these numbers."""
 MAX_GRADIENT_SECONDS = 0.5
 """No larger minibatch is timed after one that takes this long."""
 MIN_CALLS = 3
@@ -108,7 +108,10 @@ def _time(call: Callable[[], object], seconds: float = 0.03) -> float:
 
 
 def _samples(calls: Sequence[Callable[[], object]], seconds: float) -> list[list[float]]:
-    """Return the durations of ``calls`` in turn, for ``seconds`` after a turn that may compile."""
+    """Run ``calls`` in turn for ``seconds``, and return a list of their durations for each round.
+
+    A first round is not timed, because it may compile kernels.
+    """
 
     def duration(call: Callable[[], object]) -> float:
         start = time.perf_counter()
@@ -126,7 +129,10 @@ def _samples(calls: Sequence[Callable[[], object]], seconds: float) -> list[list
 def _gradient(
     compute: Compute, spec: RunSpec, size: int, weights: Floats, out: Floats
 ) -> Callable[[], object]:
-    """Return a function that computes the next minibatch of the last epoch, after any pretraining."""
+    """Return a function that computes the gradient of the next minibatch on each call.
+
+    The function uses the last epoch, so that it never times a pretraining stage.
+    """
     steps = count()
 
     def call() -> object:

@@ -19,22 +19,22 @@ VERSION = 1
 """The version of the JSON document."""
 WIDTH = 80
 MAX_SIZES = 8
-"""The columns of the table of speedups."""
+"""The most cluster sizes that the table of speedups shows as columns."""
 MAX_SIMULATED_WORKERS = 512
 SHORT_ROUND = 50
-"""Below this many local steps, the inner momentum reaches far into the next round."""
+"""With fewer local steps than this, Adam's momentum carries over far into the next round."""
 HEADER = ("mode", "examples/s", "speedup", "compute", "bytes/step", "run", "bottleneck")
 
 
 @dataclass(frozen=True)
 class PlanReport:
-    """A ``plan`` by a ``planner``, with what the command line knows.
+    """Formats the ``plan`` that a ``planner`` made, with the context from the command line.
 
     Attributes:
         device: The device that was measured.
         link_source: Where the link's figures are from, such as "assumed".
-        arguments: Those of ``paramserver train`` that select the recipe and its data.
-        cluster_options: Those that select the cluster.
+        arguments: The arguments of ``paramserver train`` that select the recipe and its data.
+        cluster_options: The options that select the cluster.
     """
 
     planner: Planner
@@ -96,7 +96,7 @@ class PlanReport:
         }
 
     def text(self) -> str:
-        """Return the report in lines of at most `WIDTH` characters, but for very long arguments."""
+        """Return the report, wrapped at `WIDTH` characters. Long arguments are not broken."""
         notes = [line for note in self._notes() for line in _wrapped(f"- {note}", "  ")]
         advice = [*_wrapped(self._advice()), *_shell_lines(self.command)]
         parts = self._setup(), self._modes(), self._sizes(), advice, notes

@@ -1,4 +1,4 @@
-"""A recipe with other settings of its mode, and the reasons for which it cannot have some."""
+"""Lists the modes and codecs with which a recipe can train, and says why it cannot use the others."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from paramserver.monitor.planning.throughput import is_predictable
 Settings = Mapping[str, str | int]
 """Values of recipe keys, as for ``--set``."""
 ADVISED_CODECS = (None, "bf16", "int8")
-"""They cost no measurable accuracy. DiLoCo, which sends larger changes, also does with "int4"."""
+"""The codecs that cost no measurable accuracy. In DiLoCo, the same is true of "int4"."""
 
 
 class _Task(RecipeTask):
@@ -46,9 +46,9 @@ class Variants(NamedTuple):
     """The ways to train a recipe.
 
     Attributes:
-        task: The recipe's.
+        task: The recipe's task.
         own: The recipe as it is; also one of ``usable``.
-        usable: From the most exact to the least.
+        usable: The variants that the recipe can use, from the most exact to the least exact.
         unusable: The reason for each mode that the recipe cannot use.
     """
 
@@ -59,7 +59,7 @@ class Variants(NamedTuple):
 
 
 def spec_of(recipe: Recipe, dataset: Dataset, settings: Settings) -> RunSpec:
-    """Return the run of a recipe with other settings; raise `ConfigurationError` if it has none."""
+    """Return the specification of a recipe with other settings, or raise `ConfigurationError`."""
     sets = [f"{key}={value}" for key, value in settings.items()]
     changed = load(Recipe, document=recipe.dump(), environ={}, sets=sets).config if sets else recipe
     return _Task(changed, dataset).spec("plan", 1, None)

@@ -36,11 +36,11 @@ TEXT_RECIPE = "charlm-transformer"
 """The bundled recipe to suggest for plain text."""
 VALIDATION = 0.1
 MIN_VALIDATION_ROWS = 20
-"""Fewer rows are too noisy to choose an epoch by, and are better trained on."""
+"""The smallest validation split. Fewer rows are too noisy to select an epoch, and are trained on."""
 
 
 def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> dict[str, Any]:
-    """Choose a model and training settings for a dataset, which is prepared for that.
+    """Prepare a recipe's dataset, and choose a model and training settings that fit it.
 
     Args:
         recipe: The recipe so far.
@@ -107,7 +107,11 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
 
 
 def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
-    """Return True if the data may decide: no key but the mode implies either kind of model."""
+    """Return True if the data may decide between a sparse and a dense model.
+
+    That is the case for tabular data, unless one of the user's keys implies either kind. The caller
+    checks the mode.
+    """
     data = recipe.data
     return (
         data.kind in TABULAR_FORMATS
@@ -132,7 +136,7 @@ def _announce_sparse(config: DataConfig, schema: Schema) -> None:
 
 
 def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
-    """Return `data.label` and `data.task` as far as they must be inferred, and print them.
+    """Infer `data.label` and `data.task` unless the user set them, print them, and return them.
 
     Raises:
         DataError: As in `infer_recipe`.
@@ -149,7 +153,11 @@ def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
 
 
 def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
-    """Raise DataError if only the first rows of a file, sorted by its target, looked like classes."""
+    """Raise DataError if a label that was taken for a class turns out to have many numeric values.
+
+    The task is inferred from the first rows. In a file that is sorted by a regression target, those
+    rows may have only a few distinct values.
+    """
     names = dataset.class_names
     if len(names) > MAX_INTEGER_CLASSES and all(isinstance(label_key(name), int) for name in names):
         raise DataError(
@@ -168,7 +176,10 @@ def _load_validated(config: DataConfig, load: Callable[[DataConfig], Dataset]) -
 
 
 def _inherited_model(weights: Path | None) -> dict[str, Any] | None:
-    """Return the layers of the model to fine-tune: those for the new data's size may differ."""
+    """Return the `model` section of the model to fine-tune, or None if it cannot be reused.
+
+    The default layers for the new data might not match that model's weights.
+    """
     try:
         config = read_model(weights).model.config if weights is not None else None
     except ModelError:  # it may be another program's file; the warm start reports any problem
@@ -181,7 +192,7 @@ def _inherited_model(weights: Path | None) -> dict[str, Any] | None:
 
 
 def _check_inherited_classes(model: dict[str, Any], base: Schema, schema: Schema) -> None:
-    """Reject other classes for a model whose rows have a weight per class, by position."""
+    """Raise ModelError if the data has new classes that a sparse model has no weights for."""
     per_class = {"sparse_linear", "factorization_machine"}
     *_, last = types = [layer.get("type", "dense") for layer in model["layers"]]
     if last == "dense" or not per_class & set(types) or schema.outputs == base.outputs:

@@ -321,7 +321,7 @@ class Recipe(RunSettings, _LeadingKeys):
         return self
 
     def _rules(self) -> Iterator[tuple[str, object, str]]:
-        """Yield the rules for combining keys: the key at fault, whether it is broken, and the error."""
+        """Yield each rule for combining keys as (key at fault, whether the rule is broken, message)."""
         train, pretrain, mode = self.train, self.pretrain, self.mode
         excludes = "cannot be combined with"
         if self.model.reads_ids:
@@ -362,7 +362,10 @@ class Recipe(RunSettings, _LeadingKeys):
 
     @property
     def scheduled_train(self) -> TrainConfig:
-        """`train` with the ``local_steps`` of one update of a schedule; 1 in DiLoCo."""
+        """The `train` section as the learning rate schedule sees it.
+
+        In DiLoCo a schedule counts every minibatch, so ``local_steps`` is 1 there.
+        """
         update = {"local_steps": 1} if self.mode == "diloco" else {}
         return self.train.model_copy(update=update)
 

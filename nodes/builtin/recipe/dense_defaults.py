@@ -1,6 +1,6 @@
-"""The default network and training settings for rows of features, from the size of the data alone.
+"""Chooses the default network and training settings for rows of features, from the size of the data.
 
-`scripts/bench tables` measures them.
+`scripts/bench tables` measures the accuracy of these defaults.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from nodes.builtin.data.config import Task
 from nodes.builtin.recipe.config import TrainConfig
 
 STEPS_PER_EPOCH = 50
-"""The batch size aims at this many."""
+"""The default batch size is chosen so that an epoch has about this many steps."""
 BATCH_RANGE = (8, 256)
 LARGE_ROWS, LARGE_BATCH = 500_000, 1024
 MAX_EPOCHS, MIN_EPOCHS = 30, 2
@@ -32,7 +32,10 @@ MAX_FIRST_LAYER = 1 << 23
 """The most weights of the first layer, unless it would have fewer than `MIN_UNITS`."""
 MIN_UNITS, MAX_UNITS = 16, 512
 L1_PRIOR, MAX_L1 = 2.5, 0.004
-"""The L1 penalty on the summed loss, which therefore fades as rows grow; and its limit per row."""
+"""The L1 penalty relative to the summed loss, and the upper limit of the resulting ``train.l1``.
+
+Training minimizes the mean loss, so ``train.l1`` shrinks as the number of rows grows.
+"""
 RATE_SCALE, MAX_RATE = 0.025, 0.01
 FINAL_RATE = 0.02
 """The learning rate at the end of the schedule, relative to its start."""
@@ -42,7 +45,7 @@ SAMPLE_VALUES = 1 << 20
 
 @dataclass(frozen=True)
 class DataSize:
-    """All that the defaults depend on.
+    """The measurements of a dataset from which the defaults are computed.
 
     Attributes:
         rows: The number of training rows.
@@ -108,7 +111,7 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     rate = min(RATE_SCALE / math.sqrt(max(size.row_norm, 1.0)), MAX_RATE)
     # With many classes, each weight has fewer rows that speak for it.
     l1 = min(L1_PRIOR / (size.rows * math.sqrt(max(size.outputs - 1, 1))), MAX_L1)
-    l1 *= 2 if size.task == "regression" else 1  # as the squared error's gradient is
+    l1 *= 2 if size.task == "regression" else 1  # the squared error's gradient has this factor
     if own_model:
         rate, l1 = min(rate, UNKNOWN_MODEL_RATE), 0.0
     start, end = round_setting(rate), round_setting(rate * FINAL_RATE)

@@ -23,14 +23,17 @@ MIN_SIDE = 8
 UNITS = 64
 DROPOUT = 0.25
 SHIFT_FRACTION = 1 / 16
-"""The random shift relative to the shorter side: too small to move an object out of the image."""
+"""The largest random shift of an image, relative to its shorter side.
+
+It is too small to move an object out of the image.
+"""
 MIN_VALIDATED_FILES = 1000
 """With fewer files, a validation split is too noisy to choose an epoch by."""
 MIN_EPOCHS, USUAL_EPOCHS, MAX_EPOCHS = 3, 15, 100
 MIN_STEPS = 1000
 """Small data gets more than `USUAL_EPOCHS`, to take this many steps."""
 TARGET_EXAMPLES = 300_000
-"""Large data gets fewer, to train on about this many examples."""
+"""A large dataset gets fewer than `USUAL_EPOCHS`, so that it trains on about this many examples."""
 SAMPLE_IMAGES = 64
 PATIENCE = 5
 
@@ -38,7 +41,7 @@ Layer = dict[str, Any]
 
 
 def infer_directory_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
-    """Return a recipe document for a directory of images or videos, which is prepared for that."""
+    """Prepare a directory of images or videos, and return a recipe document that fits it."""
     assert config.path is not None
     data: dict[str, Any] = {"source": "images"}
     has_choice = not {"data.validation", "data.validation_path", "train.solver"} & set(given)
@@ -95,9 +98,10 @@ def image_recipe(dataset: Dataset, given: Collection[str], data: dict[str, Any])
 
 
 def _normalization(dataset: Dataset) -> list[Layer]:
-    """Return layers that standardize arrays of pixels, which are only divided by their maximum.
+    """Return layers that standardize the pixels of an array dataset, or no layers for other data.
 
-    A bright background would otherwise dominate every gradient.
+    Preprocessing only divides such pixels by their maximum, so a bright background would otherwise
+    dominate every gradient.
     """
     if dataset.schema.image is not None or dataset.schema.tabular is not None:
         return []
@@ -141,7 +145,7 @@ def _layers(schema: Schema, *, dropout: bool) -> list[Layer]:
 def _convolutions(shape: tuple[int, ...], *, dropout: bool) -> list[Layer]:
     """Return layers that reduce an image to `UNITS` features.
 
-    Batch normalization would make the model depend on the number of workers.
+    They include no batch normalization, which would make the model depend on the number of workers.
     """
     layers: list[Layer] = []
     size, depth = list(shape[-2:]), 0

@@ -215,7 +215,10 @@ def _read(path: Path, *, is_data: bool) -> dict[str, Any]:
 
 
 def _reject_run_directory(directory: Path) -> None:
-    """Raise ConfigurationError if a directory with a recipe file has no images: it is a run's."""
+    """Raise ConfigurationError if a directory with a recipe file is a run's, and not a dataset.
+
+    The directory counts as a dataset if it contains images or videos.
+    """
     from nodes.builtin.data.images.folders import list_media  # slow to import
 
     if not list_media(directory):
@@ -284,9 +287,7 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
 
 
 def _is_under_root(root: Path | None, path: Path | None) -> bool:
-    """Return True if `path` exists under `root`, and no other file shadows it in the current
-    directory.
-    """
+    """Return True if `path` exists under `root`, and no file in the current directory shadows it."""
     if root is None or path is None or not exists(root / path):
         return False
     return not exists(path) or pattern_root(path).samefile(pattern_root(root / path))

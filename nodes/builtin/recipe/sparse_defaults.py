@@ -1,4 +1,4 @@
-"""The default model and training settings for examples with ids, from the size of the data alone."""
+"""Chooses the default model and training settings for examples with ids, from the size of the data."""
 
 from __future__ import annotations
 
@@ -27,18 +27,21 @@ from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES
 BATCH_RANGE, LARGE_BATCH = (32, 1024), 4096
 MAX_EPOCHS = 15
 PATIENCE = 3
-"""Weights of rare ids overfit within a few epochs, and do not recover."""
+"""The patience of early stopping. It is short because the weights of rare ids overfit quickly."""
 RATE_SCALE = 0.35
 """AdaGrad's learning rate for two classes and an example of unit length."""
 PRIOR = {"classification": 2.0, "regression": 16.0}
-"""AdaGrad starts with the squared gradients of a few examples, so one cannot set an id's weight."""
+"""The number of examples whose squared gradients AdaGrad's accumulator starts with, by task.
+
+Without this prior, the first example with an id would move that id's weight by the full learning rate.
+"""
 EMBEDDING_UNITS, EMBEDDING_RATE = 16, 0.02
 SAMPLE_ROWS = 1024
 
 
 @dataclass(frozen=True)
 class IdSize:
-    """All that the defaults depend on.
+    """The measurements of a dataset with ids from which the defaults are computed.
 
     Attributes:
         dense: The rows, the outputs and the dense features.
@@ -101,7 +104,10 @@ def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[
 
 
 def _schedule(size: IdSize, given: TrainConfig) -> dict[str, int]:
-    """Return the batch size and the epochs. Steps are larger than for dense data: each costs more."""
+    """Return the batch size and the number of epochs.
+
+    The batches are larger than for dense data, because each step of a sparse model costs more.
+    """
     rows, least = size.dense.rows, given.microbatches or 1
     batch_size = 1 << max(round(math.log2(rows / STEPS_PER_EPOCH)), 0)
     batch_size = min(max(batch_size, BATCH_RANGE[0]), BATCH_RANGE[1])

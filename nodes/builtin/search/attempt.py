@@ -46,7 +46,7 @@ def delete_weights(directory: Path) -> None:
 
 
 def place(recipe: Recipe, slot: int, slots: int) -> tuple[Recipe, set[int]]:
-    """Keep one of ``slots`` simultaneous trials off the others' ports and cores.
+    """Give the trial in ``slot``, one of ``slots`` simultaneous trials, its own ports and cores.
 
     Returns:
         Its recipe, and the cores for its local peers; empty if they are not to be pinned.

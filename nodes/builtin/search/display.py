@@ -18,7 +18,7 @@ STATUS_INTERVAL = 30.0
 """Seconds between status lines where they cannot be redrawn."""
 REDRAW_INTERVAL = 0.1
 PER_RUN_MESSAGES = ("run ", "status page: ", "stopping gracefully", "<Dataset ")
-"""The starts of the messages of every session that a search does not repeat for each trial."""
+"""The prefixes of the messages that every run prints. A search hides them for its trials."""
 
 
 class Display:
@@ -38,7 +38,7 @@ class Display:
 
     @contextlib.contextmanager
     def starting(self, trial: Trial) -> Iterator[None]:
-        """Announce a trial, and inside the context show only the notes that no other trial had."""
+        """Announce a trial. Inside the context, hide the messages that an earlier trial has printed."""
         echo(f"trial {trial.number}/{self._trials}: {format_point(trial.params)}")
         outer = copy_context()
 

@@ -71,7 +71,11 @@ class Trial:
 
 
 def is_compared(epoch: int) -> bool:
-    """Return True for the epochs after which trials are compared: 1 to 31, then 16 per doubling."""
+    """Return True if trials are compared after this epoch.
+
+    They are compared after each of the epochs 1 to 31, and then 16 times whenever the number of epochs
+    doubles. That keeps the curves of long runs small.
+    """
     return epoch % (1 << max(epoch.bit_length() - 5, 0)) == 0
 
 
@@ -87,7 +91,7 @@ def ranked(trials: Iterable[Trial], *, maximize: bool) -> list[Trial]:
 
 
 def choose_sampler(space: Space, sampler: str | None, trials: int | None) -> tuple[Sampler, int]:
-    """Return a search's sampler and number of trials; the arguments are None if not given.
+    """Return a search's sampler and number of trials. An argument that is None gets its default.
 
     Raises:
         UserError: They are invalid, or do not fit the space.

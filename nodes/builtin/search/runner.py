@@ -1,6 +1,7 @@
 """Runs the trials of a search, several at a time.
 
-One thread asks, tells and writes the journal. The trials' threads only send it messages.
+A single thread chooses the trials, records their outcomes and writes the journal. The trials' own
+threads only send it messages.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class SearchRunner:
         self.signals: list[signal.Signals] = []
 
     def run(self) -> None:
-        """Block until no trial runs. A signal stops the trials gracefully, a second immediately.
+        """Run trials until none is left. A signal stops them gracefully, and a second one immediately.
 
         Raises:
             ParamserverError: An error that is not particular to one trial ended the search. The
@@ -198,5 +199,5 @@ class SearchRunner:
 
 
 def _without_resume_hint(error: ParamserverError) -> str:
-    """Return an error's text without the advice to resume its run, which the search does."""
+    """Return an error's text without the advice to resume the run, as the search does that itself."""
     return str(error).partition("; resume from ")[0].partition("; the run has no checkpoint")[0]

@@ -76,7 +76,7 @@ def parse_options(options: Iterable[str]) -> dict[str, str]:
 
 
 def parse_space(over: Mapping[str, object]) -> Space:
-    """Return the space for a list of values, or the text of an ``--over``, by recipe key.
+    """Return the search space. ``over`` maps recipe keys to lists, or to the text of ``--over``.
 
     Raises:
         UserError: The space is empty, one key contains another, or the values are invalid.
@@ -128,7 +128,7 @@ def _split(text: str) -> list[str]:
 
 
 def _choices(values: object) -> list[Any]:
-    """Return distinct values as JSON types, in which the journal stores them."""
+    """Return ``values`` converted to JSON types, as the journal stores them, and refuse duplicates."""
     if not isinstance(values, Iterable) or isinstance(values, Mapping):
         raise ValueError(f'expected a list, or a range such as "0.001:0.1:log", not {values!r}')
     try:

@@ -17,13 +17,16 @@ from nodes.builtin.search.space import Dimension, Point, Range, count_points, gr
 from paramserver.base.extras import import_optional
 
 RANDOM_TRIALS = 10
-"""TPE samples at random until this many trials have ended, or a third of a smaller search."""
+"""TPE samples at random until this many trials have ended, or a third of all trials if fewer."""
 MIN_DONE_TRIALS = 3
 """Nothing is pruned before this many trials are done."""
 WARMUP_FRACTION = 0.2
-"""A trial is not pruned in this share of its epochs, in which a low learning rate looks bad."""
+"""The first share of a trial's epochs, in which it is not pruned.
+
+A low learning rate looks bad early on, even if it wins in the end.
+"""
 MAX_DRAWS = 10
-"""Draws after which a sampler that repeats itself is given an untried point."""
+"""The draws that may repeat earlier points before the search falls back to random sampling."""
 
 
 class Study:
@@ -120,7 +123,7 @@ class Study:
         return point, self._ask_for(point)
 
     def _ask_for(self, point: Point) -> Any:
-        """Return an Optuna trial at a given point. A list's value is known to it by its index."""
+        """Return an Optuna trial at a given point. Optuna knows a listed value by its index."""
         self._study.enqueue_trial(
             {
                 key: point[key] if isinstance(one, Range) else one.index(point[key])
@@ -149,7 +152,7 @@ class Study:
 
     @contextlib.contextmanager
     def _quiet(self) -> Iterator[None]:
-        """Silence Optuna's log, and its warning that older releases give for the constant liar."""
+        """Silence Optuna's log, and its warning that ``constant_liar`` is experimental."""
         log = self._optuna.logging
         before = log.get_verbosity()
         log.set_verbosity(log.ERROR)

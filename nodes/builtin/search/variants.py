@@ -67,7 +67,9 @@ def with_validation(recipe: Recipe) -> Recipe:
 def resumed_recipe(
     stored: Mapping[str, Any], sets: Sequence[str], flags: Mapping[str, object]
 ) -> Recipe:
-    """Return the recipe of a search to resume. Like a checkpoint, a journal chooses no cluster manager.
+    """Return the recipe of a search to resume, with the user's overrides.
+
+    The stored cluster manager is not restored, because a journal may come from someone else.
 
     Raises:
         ConfigurationError: The recipe is invalid, or an override would change the trials' results.
@@ -144,7 +146,10 @@ class TrialRecipes:
             raise UserError("--metric accuracy: a regression has none: use loss")
 
     def build(self, point: Point) -> tuple[Recipe, Dataset]:
-        """Return a point's recipe, which gives the same model on any number of peers, and its data.
+        """Return the recipe and the dataset for a point of the search space.
+
+        In BSP the recipe fixes the number of microbatches, so that it gives the same model on any
+        number of peers.
 
         Raises:
             InvalidPoint: The recipe is invalid, does not fit its data, or has other validation rows.
@@ -179,7 +184,7 @@ class TrialRecipes:
         return self._latest[1]
 
     def _stretched_schedule(self, recipe: Recipe, dataset: Dataset, point: Point) -> dict[str, int]:
-        """Return the key that lets a cosine schedule cover the same share of a longer or shorter run.
+        """Return an override that scales a cosine schedule to the number of steps of this trial.
 
         Otherwise the recipe's own epochs and batch size would have an advantage.
         """

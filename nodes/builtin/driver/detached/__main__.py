@@ -67,7 +67,11 @@ class HostedRun:
             await driver.run(self._train)
 
     def _stop(self, reason: str) -> bool:
-        """Stop the session, but not before it has picked up what the cluster has trained."""
+        """Stop the session if that is safe now, and return whether it was stopped.
+
+        If the cluster still holds the run, the session must first connect to its scheduler. Otherwise
+        it could not save the steps that were trained since the last checkpoint.
+        """
         placed = self._result.run in self._peer.view.map.runs
         if able := self._running and (self._session.started or not placed):
             self._session.stop(reason)

@@ -43,7 +43,7 @@ def check_directory(directory: Path, run: str) -> None:
 
 
 async def download_run(runs: StoredRuns, run: str, directory: Path) -> RunState:
-    """Copy a run's files, and make its result name them instead of the driver's copies.
+    """Copy a run's files into ``directory``, and point the paths in its result at those copies.
 
     Raises:
         UserError: The directory has other files, or training that the cluster's copy lacks.
@@ -74,7 +74,10 @@ async def download_run(runs: StoredRuns, run: str, directory: Path) -> RunState:
 
 
 def read_result(state: RunState, directory: Path) -> Result:
-    """Return the result of a downloaded run that has ended. Without a driver, it has no file."""
+    """Return the result of a downloaded run that has ended.
+
+    If no driver wrote a result file, the result is built from the run's stored state.
+    """
     result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
     with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
         result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))

@@ -28,14 +28,14 @@ from paramserver.training.driver.plan import Plan
 from paramserver.training.events import EVENTS_FILE
 
 DATA_PREFIX = "data/"
-"""Starts the names of the inputs that are the dataset's manifest and blocks."""
+"""The prefix of the submitted files that hold the dataset's manifest and blocks."""
 MANIFEST_INPUT = "manifest.json"
-"""The input with the dataset's manifest; its schema has the names that the model file gets."""
+"""The submitted manifest, whose schema has the column and class names for the model file."""
 FINGERPRINT_INPUT = "fingerprint"
 WEIGHTS_INPUT = "weights.f32"
-"""The input with the initial weights of a warm start."""
+"""The submitted file with the initial weights of a warm start."""
 ROWS_INPUT = "rows.safetensors"
-"""The input with the model file of a warm start, if the run starts from its rows."""
+"""The submitted model file of a warm start, if the run starts from that model's sparse rows."""
 
 
 def _connect(

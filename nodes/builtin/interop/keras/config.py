@@ -32,7 +32,7 @@ _KERAS_1_UNUSED = ("init", "inner_init", "forget_bias_init", "consume_less", "in
 
 
 class Ref(NamedTuple):
-    """The output number `output` of the call number `call` of a layer."""
+    """A reference to a tensor, by its layer's name and the indices of the call and the output."""
 
     layer: str
     call: int
@@ -217,7 +217,7 @@ def assign_weights(model: KerasLayer, file: KerasFile) -> None:
 def _archive_groups(
     layer: KerasLayer, path: tuple[str, ...]
 ) -> Iterator[tuple[tuple[str, ...], KerasLayer]]:
-    """Yield the HDF5 group of each layer in a `.keras` file: its class and a count, not its name."""
+    """Yield each layer's HDF5 group in a `.keras` file. Groups are named by class and count."""
     if not layer.layers:
         yield from ((path, layer), ((*path, "cell"), layer))
     counts: Counter[str] = Counter()

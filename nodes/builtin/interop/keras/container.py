@@ -30,10 +30,10 @@ MAX_EXPANSION, SMALL_BYTES = 20, 16 << 20
 MAX_CONFIG_BYTES = 16 << 20
 MAX_OBJECTS = 100_000
 BUILT_IN_FILTERS = {1, 2, 3}
-"""Deflate, shuffle and Fletcher-32. For any other filter, libhdf5 would load a plugin."""
+"""The IDs of the HDF5 filters deflate, shuffle and Fletcher-32. Any other would load a plugin."""
 CPU_SECONDS, BYTES_PER_CPU_SECOND = 10, 10 << 20
 TIMEOUT = 1800.0
-"""Seconds; only for a stalled file system, since the CPU limit ends a loop."""
+"""Seconds to wait for the child. This catches a stalled file system; the CPU limit ends a loop."""
 _CHILD = f"import sys; sys.path[:] = sys.argv[2:]; import {__name__} as m; m.answer(sys.argv[1])"
 
 Weights = list[tuple[tuple[str, ...], Floats]]

@@ -15,7 +15,7 @@ CONVERTERS = layers.CONVERTERS | spatial.CONVERTERS | recurrent.CONVERTERS
 _MASK_DEPENDENT = ("GlobalAveragePooling1D", "Softmax", "Rescaling", "Normalization", "Random")
 """These layers use a mask, or pass it on only in some versions of Keras."""
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
-"""What reading a configuration of the wrong structure raises."""
+"""The exceptions that the converters raise when a configuration has the wrong structure."""
 
 
 def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:

@@ -20,13 +20,16 @@ MERGES = {
     "Maximum": "max", "Concatenate": "concatenate",
 }  # fmt: skip
 OLD_HARD_SIGMOID_SLOPE = 0.2
-"""Before Keras 3, which changed it to 1/6."""
+"""The slope of the hard sigmoid before Keras 3, which changed it to 1/6."""
 _UNFUSED = ("softmax", "sigmoid", "hard_sigmoid", "leaky_relu")
-"""These need a key of their own, or may become part of the loss."""
+"""The activations that become separate layers, as they have options or may move into the loss."""
 
 
 def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDArray[Any]]:
-    """Name all of a layer's weights, in order. A shape of None means that the weight is absent.
+    """Remove all weights from a Keras layer, and return them under the names of ``shapes``.
+
+    ``shapes`` lists the expected weights in Keras's order. A shape of None means that the weight is
+    absent.
 
     Raises:
         ModelError: The layer has other weights.
@@ -45,12 +48,15 @@ def has_bias(layer: KerasLayer) -> bool:
 
 
 def off(enabled: object) -> bool | None:
-    """Return the value of a key that is true by default: False, or None to omit it."""
+    """Return the value for a key that defaults to true: None to omit it, or False to turn it off."""
     return None if enabled else False
 
 
 def add_activated(net: Network, layer: KerasLayer, kind: str, x: Tensor, **keys: Any) -> Tensor:
-    """Add a dense or convolution layer; `finish` must follow once the result has its shape."""
+    """Add a dense or convolution layer, with its activation if the layer can fuse it.
+
+    The caller must set the result's shape and then call `finish`, which adds any other activation.
+    """
     name = ACTIVATIONS[layer.options.get("activation")]
     fused = "identity" if name in _UNFUSED else name
     return net.add(kind, x, activation=fused, bias=off(has_bias(layer)), **keys)

@@ -46,7 +46,7 @@ class Tensor:
 
     @property
     def stored(self) -> Shape:
-        """The shape in which it is stored."""
+        """The shape of the tensor with its axes in the order in which our layers store them."""
         return tuple(self.shape[axis] for axis in self.order)
 
     def resized(self, stored: Sequence[int]) -> Tensor:

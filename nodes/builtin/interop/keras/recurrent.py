@@ -20,7 +20,7 @@ from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, Network, Tensor
 from nodes.builtin.interop.keras.support import ACTIVATIONS
 
 _CELLS = {"SimpleRNN": ("rnn", 1), "GRU": ("gru", 3), "LSTM": ("lstm", 4)}
-"""Our layer type, and the number of gates."""
+"""Our layer type and the number of gates, for each recurrent layer of Keras."""
 _MERGE_MODES = {"concat": "concatenate", "sum": "add", "mul": "multiply", "ave": "average"}
 
 

@@ -116,7 +116,11 @@ def _depthwise(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    """Convert a transposed convolution: zeros between the inputs, then the flipped kernel."""
+    """Convert a transposed convolution to an ordinary convolution.
+
+    The ordinary convolution has the flipped kernel, and reads the input with zeros inserted between its
+    elements.
+    """
     if net.theano:
         raise layer.error("is not supported with Theano")
     x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")

@@ -10,7 +10,7 @@ from nodes.builtin.interop.keras.network import Network, Tensor
 from nodes.builtin.models.config import Loss
 
 BATCH_SIZE = 32
-"""The default of Keras's `fit`; a model file does not record the one that was used."""
+"""The default batch size of Keras's `fit`. A model file does not record the actual batch size."""
 _LOSSES: dict[str, Loss] = {
     **dict.fromkeys(("mse", "meansquarederror"), "mean_squared_error"),
     **dict.fromkeys(("mae", "meanabsoluteerror"), "mean_absolute_error"),

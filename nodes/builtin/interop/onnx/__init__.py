@@ -1,1 +1,10 @@
-"""Export of a trained model, with its preprocessing, to ONNX. Importing it needs `onnx`."""
+"""Exports a trained model, with its preprocessing, to ONNX. Its modules need the extra `onnx`.
+
+Start reading at `export`, which assembles the ONNX model. This package does not import ONNX models.
+
+    graph          builds an ONNX graph from expressions
+    preprocessing  converts the preprocessing steps
+    layers         converts the layers
+    activations    converts the activation functions
+    sequences      converts embeddings, recurrent layers and attention
+"""

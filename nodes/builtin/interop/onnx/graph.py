@@ -11,7 +11,7 @@ import onnx
 from onnx import helper, numpy_helper
 
 OPSET, ML_OPSET, IR_VERSION = 17, 2, 8
-"""Old enough for the runtimes on phones and in browsers."""
+"""The ONNX versions to target. They are old enough for the runtimes on phones and in browsers."""
 BATCH = "batch"
 """The name of the dynamic first axis of all inputs and outputs."""
 
@@ -65,7 +65,7 @@ class OnnxGraph:
         return name
 
     def output(self, name: str, x: Tensor, dtype: npt.DTypeLike, shape: Sequence[int]) -> None:
-        """Declare an output of the shape [batch, *shape]; a name that an input has gets a `_`."""
+        """Declare an output of the shape [batch, *shape]. If an input has its name, `_` is appended."""
         name = self._unique(name)
         self._nodes.append(helper.make_node("Identity", [x], [name]))
         self._outputs.append(_value_info(name, dtype, shape))

@@ -1,6 +1,7 @@
 """A model's preprocessing as ONNX operators. Those of a pipeline compute in float64, as it does.
 
-Between steps a number is [batch, 1] with NaN for a missing value, and a category is [batch] with "".
+Between steps, a numeric column has the shape [batch, 1], and NaN marks a missing value. A categorical
+column has the shape [batch], and "" marks a missing value.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from paramserver_kernels.engine.activations import LEAKY_RELU_SLOPE
 from paramserver_kernels.engine.cell import CellActivations
 
 MASKED_SCORE = np.float32(-1e30)
-"""Finite, so that the softmax of a fully masked row is not NaN."""
+"""The attention score of a masked step. It is finite, so that a fully masked row gives no NaN."""
 
 
 def embedding(g: OnnxGraph, layer: DenseEmbedding, table: Floats, ids: Tensor) -> Tensor:
@@ -71,7 +71,11 @@ def _cell(g: OnnxGraph, layer: Lstm | Recurrent, weights: Sequence[Floats], x: T
 
 
 def _activations(cell: CellActivations, *, gated: bool, count: int) -> dict[str, Any]:
-    """Return the attributes for the gates' activation, and ``count`` times the cell's."""
+    """Return the ONNX attributes that list a recurrent layer's activation functions.
+
+    The list starts with the gates' function if the layer is ``gated``, and then has the cell's function
+    ``count`` times.
+    """
     if cell.activation == "hardtanh":
         raise ModelError("ONNX has no recurrent layer with the activation hardtanh")
     special: dict[str, tuple[Any, ...]] = {

@@ -1,4 +1,9 @@
-"""Estimators and a model for ``pyspark.ml``. Users import them from `paramserver.spark`."""
+"""Estimators and a model for ``pyspark.ml``. Users import them from `paramserver.spark`.
+
+Start reading at `estimators`, which trains on a DataFrame. `model` predicts on the executors, and saves
+and loads a trained model. The code that runs peers as Spark tasks is not here, but in
+`paramserver.peer.launch.managers.spark`.
+"""
 
 from paramserver.base.extras import import_optional
 
