@@ -133,7 +133,7 @@ def simulate(
 def test_firewalled_shard_is_named_until_it_is_reachable(
     drop: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "paramserver.peer")
+    caplog.set_level(logging.INFO, "paramserver.monitor.health")
 
     async def scenario(lab: Lab) -> None:
         await lab.create_table()

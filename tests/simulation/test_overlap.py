@@ -13,6 +13,7 @@ from paramserver.base.identity import Consistency
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver_kernels.engine.magnitude import is_finite
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.training import RunOutcome
 from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
@@ -36,7 +37,8 @@ def train(
     ) -> RunDocument:
         async def take_time(_: object, function: Callable[..., object], *args: object) -> object:
             result = function(*args)
-            await asyncio.sleep(compute)
+            if function is not is_finite:  # the check of an update is no minibatch
+                await asyncio.sleep(compute)
             return result
 
         monkeypatch.setattr(ComputeThread, "run", take_time)
