@@ -10,7 +10,6 @@ import os
 import re
 import shlex
 import sys
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -36,7 +35,7 @@ from paramserver.cli.options import Json
 from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, split_address
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress_lines import RowProgress
+from paramserver.monitor.events.progress_lines import with_row_progress
 from paramserver.training.driver.directory import RUNS
 
 ModelArgument = Annotated[
@@ -130,7 +129,7 @@ def predict(
     ):
         echo(f"predicting {pluralize(inputs.rows, 'row')} of {data} with {trained!r}")
         outputs = (trained.postprocess(rows) for rows, _ in trained.run_batches(inputs, forward))
-        batches = _with_progress(outputs, inputs.rows)
+        batches = with_row_progress(outputs, inputs.rows, len)
         files = [name.replace(str(local), str(data), 1) for name in inputs.files]
         if output is None:
             at_terminal = sys.stdout is not None and sys.stdout.isatty()
@@ -146,15 +145,6 @@ def predict(
                 layout = {"descr": "<f4", "fortran_order": False, "shape": shape}
                 np.lib.format.write_array_header_1_0(file, layout)
                 file.writelines(batch.astype("<f4").tobytes() for batch in batches)
-
-
-def _with_progress(batches: Iterable[Floats], rows: int) -> Iterator[Floats]:
-    progress, done = RowProgress(rows, time.monotonic()), 0
-    for batch in batches:
-        yield batch
-        done += len(batch)
-        if line := progress.update(done, time.monotonic()):
-            echo(line)
 
 
 def _load(command: str, model: Path, data: Path | None) -> TrainedModel:

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from nodes.builtin.data.config import parse_column
 from nodes.run.options import PEER_KEYS, expand_ranges
 from nodes.run.settings import RunSettings
-from paramserver.cli.options import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster
+from paramserver.cli.options import (
+    Join,
+    Json,
+    Secret,
+    Sets,
+    ZooKeeper,
+    check_single_cluster,
+    panel_option,
+)
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
 from paramserver.peer.launch.managers import MANAGERS
@@ -35,9 +44,8 @@ PEERS_HELP = "Peers, each a worker and a shard. A range starts at MIN and grows.
 DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name."
 
 
-def peer_option(text: str, metavar: str | None = None) -> Any:
-    """Return an option that the help lists among those of the peers to start."""
-    return typer.Option(help=text, metavar=metavar, rich_help_panel="Peers to start")
+peer_option = partial(panel_option, "Peers to start")
+"""Returns an option for the peers that a command starts; see `panel_option`."""
 
 
 Device = Annotated[str | None, peer_option(DEVICE_HELP)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -20,23 +21,26 @@ from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli import options
 from nodes.run.peers import peer_config
 from paramserver.base.loop import run_loop
-from paramserver.cli.options import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster
+from paramserver.cli.options import (
+    Join,
+    Json,
+    Secret,
+    Sets,
+    ZooKeeper,
+    check_single_cluster,
+    panel_option,
+)
 from paramserver.config.layers import to_options
 from paramserver.config.secrets import read_secret
 from paramserver.errors import NotReady, UserError
 from paramserver.monitor.planning.timings import Link
 from paramserver.monitor.planning.traffic import Cluster
 
-PANEL = "Planned cluster"
 DEFAULT_PEERS, MAX_PEERS = 8, 1_000_000
 DEFAULT_BANDWIDTH, DEFAULT_LATENCY = "1Gbit", "0.5ms"
 
 
-def _option(text: str, metavar: str = "N") -> typer.models.OptionInfo:
-    option: typer.models.OptionInfo = typer.Option(
-        help=text, metavar=metavar, rich_help_panel=PANEL
-    )
-    return option
+_option = partial(panel_option, "Planned cluster")
 
 
 def plan(

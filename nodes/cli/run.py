@@ -33,15 +33,14 @@ LISTEN_HELP = "Let workers on other machines join at this address; needs --secre
 
 def run(
     given: options.RunOptions,
-    script: Annotated[
-        list[str],
-        typer.Argument(metavar="SCRIPT [ARGS]", help="A Python script, and its own arguments."),
-    ],
+    script: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)],
     listen: Annotated[str | None, options.peer_option(LISTEN_HELP, "HOST:PORT")] = None,
     insecure: Insecure = None,
     parent: Lifeline = None,
 ) -> None:
-    """Train with workers that run a PyTorch or JAX script. Options go before the script.
+    """Train with workers that run a PyTorch or JAX script.
+
+    SCRIPT is a Python file, and ARGS are its own arguments. Options go before the script.
 
     Examples:
         paramserver run --peers 4 train.py --lr 0.01

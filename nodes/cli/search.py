@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.cli import options
 from paramserver.base.wording import echo, escape_controls, suppress_echo
-from paramserver.cli.options import Json, Sets
+from paramserver.cli.options import Json, Sets, panel_option
 from paramserver.cli.signals import exit_by_signal, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress_lines import ProgressMode
@@ -26,8 +27,7 @@ PRUNE_HELP = "Stop trials that are worse than the median. Default: except in a g
 METRIC_HELP = "Validation metric that ranks the trials: loss or accuracy. Default: loss."
 
 
-def _option(text: str, metavar: str | None = None) -> Any:
-    return typer.Option(help=text, metavar=metavar, rich_help_panel="Search")
+_option = partial(panel_option, "Search")
 
 
 def search(

@@ -22,7 +22,7 @@ from nodes.run.options import check_no_counts
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import call_at_exit
-from paramserver.cli.options import CLUSTER_PANEL
+from paramserver.cli.options import cluster_option
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor.events.progress import ProgressDisplay, in_terminal
@@ -57,11 +57,7 @@ def train(
     device: options.Device = None,
     detach: Annotated[
         bool,
-        typer.Option(
-            "--detach",
-            help="Hand the run to the cluster, print its name, and exit.",
-            rich_help_panel=CLUSTER_PANEL,
-        ),
+        cluster_option("Hand the run to the cluster, print its name, and exit.", name="--detach"),
     ] = False,
     data: options.Data = None,
     label: options.Label = None,

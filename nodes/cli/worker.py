@@ -14,7 +14,7 @@ from paramserver.base.identity import name_on_host, new_identity
 from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
 from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
-from paramserver.cli.options import CLUSTER_PANEL, Lifeline, PeerOptions
+from paramserver.cli.options import Lifeline, PeerOptions, cluster_option
 from paramserver.cli.signals import exit_by_signal
 from paramserver.config.layers import to_options
 from paramserver.config.secrets import read_secret
@@ -31,18 +31,10 @@ if TYPE_CHECKING:
 def worker(
     options: PeerOptions,
     script: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="SCRIPT ARGS",
-            help="Run this script as a worker of its run, instead of a built-in worker.",
-        ),
+        list[str] | None, typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)
     ] = None,
     run: Annotated[
-        str | None,
-        typer.Option(
-            help="The run for SCRIPT; needed only if several are active.",
-            rich_help_panel=CLUSTER_PANEL,
-        ),
+        str | None, cluster_option("The run for SCRIPT; needed only if several are active.")
     ] = None,
     roles: Annotated[
         str, typer.Option(help="worker, or shard,worker to also store weights.")
@@ -57,6 +49,8 @@ def worker(
     directory: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM.
+
+    With SCRIPT and its ARGS, run that script as a worker of its run, instead of a built-in worker.
 
     Examples:
         paramserver worker --join 127.0.0.1:7000

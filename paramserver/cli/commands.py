@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from paramserver import __version__
 from paramserver.base.wording import did_you_mean
@@ -29,7 +29,9 @@ class Command(NamedTuple):
     Attributes:
         target: Its function, as ``module:function``. The docstring is the command's help, and
             may end with ``Examples:`` of up to 78 characters each, which fit 80 columns. A
-            parameter whose type is a dataclass stands for the options that are its fields.
+            parameter whose type is a dataclass stands for the options that are its fields. An
+            argument needs a metavar. One that takes several words is hidden and described in the
+            docstring, because Typer would list it with its Python type.
         summary: One line for the list of commands.
         runs_script: True if everything after its first argument belongs to a script.
     """
@@ -85,6 +87,20 @@ class Group(NamedTuple):
 
 
 class _Command(TyperCommand):
+    """A command whose help shows flags without a value, and arguments as their metavars."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        """Return the parameters, including ``--help``."""
+        return _without_flag_types(super().get_params(ctx))
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Return the words of the usage line. Typer would put required arguments in braces."""
+        arguments = [one for one in self.params if isinstance(one, TyperArgument)]
+        return [
+            "[OPTIONS]",
+            *(f"{a.metavar}" if a.required else f"[{a.metavar}]" for a in arguments),
+        ]
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments. A usage error gets the context, so that it can name the command."""
         try:
@@ -111,6 +127,10 @@ class _Group(TyperGroup):
             rich_markup_mode="rich",
         )
 
+    def get_params(self, ctx: Any) -> list[Any]:
+        """Return the parameters, including ``--help``."""
+        return _without_flag_types(super().get_params(ctx))
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments, after inserting the default subcommand if they name none."""
         unnamed = not args or (args[0].startswith("-") and args[0] != "--help")
@@ -129,6 +149,14 @@ class _Group(TyperGroup):
             hint = nested[0] if nested else did_you_mean(name, [*commands])
             ctx.fail(f"unknown command {name!r}{hint}")
         return name, commands[name].load(name), args[1:]
+
+
+def _without_flag_types(params: list[Any]) -> list[Any]:
+    """Give each flag an empty metavar, so that the help does not show it as taking ``<bool>``."""
+    for param in params:
+        if isinstance(param, TyperOption) and param.is_flag:
+            param.metavar = ""
+    return params
 
 
 def add_version_option(command: Any) -> Any:

@@ -9,8 +9,8 @@ import typer
 from paramserver.base.loop import run_loop
 from paramserver.cli.operate import resolve_cluster
 from paramserver.cli.options import (
-    CLUSTER_PANEL,
     ClusterOptions,
+    cluster_option,
     listener_flags,
     name_listen_in_errors,
 )
@@ -25,10 +25,8 @@ def doctor(
     ] = False,
     listen: Annotated[
         str | None,
-        typer.Option(
-            metavar="HOST:PORT",
-            help="Address that the peers connect back to. Default: a free port.",
-            rich_help_panel=CLUSTER_PANEL,
+        cluster_option(
+            "Address that the peers connect back to. Default: a free port.", "HOST:PORT"
         ),
     ] = None,
 ) -> None:

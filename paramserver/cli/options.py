@@ -6,8 +6,9 @@ import contextlib
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -18,8 +19,22 @@ from paramserver.config.secrets import default_secret_file
 from paramserver.config.sections import PeerConfig, ZooKeeperConfig
 from paramserver.errors import ConfigurationError, NotReady, UserError
 
-CLUSTER_PANEL = "Running cluster"
-"""Help heading of the options that select a cluster."""
+
+def panel_option(panel: str, text: str, metavar: str | None = None, name: str | None = None) -> Any:
+    """Return an option that the help lists under the heading ``panel``.
+
+    Args:
+        panel: The heading.
+        text: The option's help.
+        metavar: The placeholder for its value; by default, the value's type.
+        name: Its name, such as ``--run``; by default, that of the parameter.
+    """
+    names = [name] if name is not None else []
+    return typer.Option(*names, help=text, metavar=metavar, rich_help_panel=panel)
+
+
+cluster_option = partial(panel_option, "Running cluster")
+"""Returns an option that selects a running cluster; see `panel_option`."""
 
 ConfigFile = Annotated[
     Path | None, typer.Option("--config", help="Peer configuration file (TOML or JSON).")
@@ -33,35 +48,18 @@ Sets = Annotated[
     ),
 ]
 Join = Annotated[
-    str | None,
-    typer.Option(
-        metavar="HOST:PORT",
-        help="Address of the peer that hosts the coordinator.",
-        rich_help_panel=CLUSTER_PANEL,
-    ),
+    str | None, cluster_option("Address of the peer that hosts the coordinator.", "HOST:PORT")
 ]
 ZooKeeper = Annotated[
     str | None,
-    typer.Option(
-        metavar="HOST:PORT,…/PATH",
-        help="ZooKeeper connection string, instead of --join.",
-        rich_help_panel=CLUSTER_PANEL,
-    ),
+    cluster_option("ZooKeeper connection string, instead of --join.", "HOST:PORT,…/PATH"),
 ]
 LocalRun = Annotated[
-    str | None,
-    typer.Option(
-        "--run",
-        help="Name of the run; needed only if several are active.",
-        rich_help_panel=CLUSTER_PANEL,
-    ),
+    str | None, cluster_option("Name of the run; needed only if several are active.", name="--run")
 ]
 Secret = Annotated[
     Path | None,
-    typer.Option(
-        help="File with the cluster's secret. Default: the one that `start` wrote.",
-        rich_help_panel=CLUSTER_PANEL,
-    ),
+    cluster_option("File with the cluster's secret. Default: the one that `start` wrote."),
 ]
 Insecure = Annotated[
     bool | None, typer.Option("--insecure", help="Accept remote connections without a secret.")
@@ -148,13 +146,8 @@ def load_peer(
 ) -> LoadedConfig[PeerConfig]:
     """Load a peer's configuration: file, environment, ``--set`` and the options in ``flags``."""
     document = read_document(file) if file is not None else None
-    return load(
-        PeerConfig,
-        document=document,
-        name=str(file or "configuration"),
-        sets=sets or (),
-        flags=flags,
-    )
+    name = str(file or "configuration")
+    return load(PeerConfig, document=document, name=name, sets=sets or (), flags=flags)
 
 
 def without_zookeeper(config: PeerConfig) -> PeerConfig:

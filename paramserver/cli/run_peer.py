@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -157,31 +158,24 @@ async def _serve(
     if peer.storage is not None and "shard" in peer.roles:
         host = DriverHost(peer, peer.storage, partial(run_driver_process, peer, secret))
     try:
-        async with asyncio.TaskGroup() as group:
-            # Keep watching the lifeline during shutdown, in case the shutdown hangs.
-            watching = (
-                group.create_task(watch_lifeline(lifeline, lambda: leave("the launcher exited")))
-                if lifeline is not None
-                else None
-            )
-            try:
-                async with peer.running():
-                    ready()
-                    monitors = [group.create_task(log_cluster_events(peer))]
-                    if monitor is not None:
-                        monitors.append(group.create_task(monitor(peer)))
-                    if host is not None:
-                        monitors.append(group.create_task(host.run()))
-                    try:
-                        await stop.wait()
-                        if signals.received is not None:
-                            await peer.drain()
-                    finally:
-                        for task in monitors:
-                            task.cancel()
-            finally:
-                if watching is not None:
-                    watching.cancel()
+        async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
+
+            def start(work: Coroutine[None, None, None]) -> None:
+                stack.callback(group.create_task(work).cancel)
+
+            # The stack unwinds in reverse, so the lifeline is still watched if the shutdown hangs.
+            if lifeline is not None:
+                start(watch_lifeline(lifeline, lambda: leave("the launcher exited")))
+            await stack.enter_async_context(peer.running())
+            ready()
+            start(log_cluster_events(peer))
+            if monitor is not None:
+                start(monitor(peer))
+            if host is not None:
+                start(host.run())
+            await stop.wait()
+            if signals.received is not None:
+                await peer.drain()
     except BaseExceptionGroup as errors:
         raise root_cause(errors) from errors
     return signals

@@ -18,9 +18,7 @@ from paramserver.monitor.status.text import format_tables
 
 def tables(
     cluster: ClusterOptions,
-    words: Annotated[
-        list[str] | None, typer.Argument(metavar="drop NAME", help="Drop the named tables.")
-    ] = None,
+    words: Annotated[list[str] | None, typer.Argument(metavar="drop NAME...", hidden=True)] = None,
     yes: Annotated[
         bool, typer.Option("--yes", help="Drop tables that have checkpoints without asking.")
     ] = False,

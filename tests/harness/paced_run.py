@@ -215,7 +215,7 @@ class PacedRun:
     async def _work(self, me: PeerId, device: Any) -> None:
         spec, fakes = self.run.spec, cast(Any, self)
         reporter = Reporter(spec, me, "fake", "", "", fakes, str)
-        trainer = BspTrainer(spec, reporter, fakes.shards, device, device)
+        trainer = BspTrainer(spec, reporter, fakes.shards, device, device, fakes)
         heartbeats = self._group.create_task(reporter.send_heartbeats())
         while not isinstance(work := await reporter.report(wants_work=True), Finished):
             if isinstance(work, InitWeights):

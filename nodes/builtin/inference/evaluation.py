@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +29,7 @@ from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.config.documents import MAX_DOCUMENT_BYTES
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress_lines import RowProgress
+from paramserver.monitor.events.progress_lines import with_row_progress
 from paramserver.training.result import RESULT_FILE
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_engine
@@ -84,15 +83,15 @@ def evaluate_model(
         forward, name = stack.enter_context(open_forward(device, trained))
         echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
         states: list[MetricState] = []
-        progress, done = RowProgress(inputs.rows, time.monotonic()), 0
-        for outputs, targets in trained.run_batches(inputs, forward):
+        batches = trained.run_batches(inputs, forward)
+        for outputs, targets in with_row_progress(
+            batches, inputs.rows, lambda batch: len(batch[0])
+        ):
             assert targets is not None
             states.append(compute_state(schema, outputs, targets, inputs.rows))
             if len(states) > MAX_UNMERGED_STATES:
                 states = [merge_states(states)]
-            done += len(outputs)
-            if line := progress.update(done, time.monotonic()):
-                echo(line)
+
     state = merge_states(states)
     metrics = compute_metrics(schema, state)
     train = trained.recipe.get("train")

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from nodes.cli.runs.selection import RUN_HELP, Found, Run, call, find, look_up, resolve_run
+from nodes.cli.runs.selection import Found, Run, call, find, look_up, resolve_run
 from paramserver.base.timing import POLL_INTERVAL
 from paramserver.base.wording import echo
 from paramserver.cli.console import print_result
@@ -43,14 +43,14 @@ def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) ->
 
 
 def set_value(
-    words: Annotated[
-        list[str],
-        typer.Argument(metavar="[RUN] KEY=VALUE", help=f"{RUN_HELP} Then one of {SETTINGS}."),
-    ],
+    words: Annotated[list[str], typer.Argument(metavar="[RUN] KEY=VALUE", hidden=True)],
     cluster: ClusterOptions,
     json_: Json = False,
 ) -> None:
     """Change the batch size or learning rate of a run in progress, or disable or enable a worker.
+
+    RUN is the run's name or directory. KEY=VALUE is one of train.batch_size=N,
+    train.learning_rate=RATE or workers.NAME.enabled=true|false.
 
     Examples:
         paramserver runs set train.batch_size=64

@@ -18,7 +18,7 @@ from paramserver.config.address import join_address
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.monitor.doctor.messages import DialBack, DialBackReply
 from paramserver.rpc.network import Network
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
 from paramserver.rpc.wire.handshake import Identity
 
 
@@ -28,11 +28,7 @@ class DialBackService:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._busy = False
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
+        self.handlers = collect_handlers(self)
 
     @handles(DialBack)
     async def _dial_back(self, request: Request[DialBack]) -> Response:

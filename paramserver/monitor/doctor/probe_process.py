@@ -82,13 +82,13 @@ class ProbeProcess:
         """Stop the child: close its stdin, and kill it if it does not exit."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(EXIT_TIMEOUT):
-                await self._process.wait()
+        await self._wait_for_exit()
         self.kill()
-        with contextlib.suppress(TimeoutError):  # it may be stuck in a kernel driver
-            async with asyncio.timeout(EXIT_TIMEOUT):
-                await self._process.wait()
+        await self._wait_for_exit()
+
+    async def _wait_for_exit(self) -> None:
+        with contextlib.suppress(TimeoutError):  # the child may be stuck in a kernel driver
+            await asyncio.wait_for(self._process.wait(), EXIT_TIMEOUT)
 
     def kill(self) -> None:
         """Kill the child's process group, including any compilers and linkers."""

@@ -187,9 +187,8 @@ class _Debouncer:
 def _format_outcome(run: RunDocument) -> str:
     after = f"after {pluralize(run['epochs'], 'epoch')}"
     if run["status"] == "done":
-        return f"finished {after}" + (
-            f", loss {run['loss']:.4f}" if run["loss"] is not None else ""
-        )
+        loss = f", loss {run['loss']:.4f}" if run["loss"] is not None else ""
+        return f"finished {after}{loss}"
     if run["status"] == "failed":
         return f"failed {after}: {run['error']}"
     return f"was stopped {after}: {run['stopped_because'] or 'its driver cancelled it'}"

@@ -60,7 +60,7 @@ class TerminalProgress(ProgressDisplay):
         self._content = _Content()
         self._display = _Display(self._content, self._console)
         self._lines = EventLines(echo)
-        self._redirect = redirect_echo(self._print)
+        self._redirect = redirect_echo(self._display.print)
 
     def __enter__(self) -> TerminalProgress:
         with contextlib.suppress(OSError):
@@ -89,9 +89,6 @@ class TerminalProgress(ProgressDisplay):
         """Make ``activity`` the bar's title."""
         self._content.activity = activity
 
-    def _print(self, text: str) -> None:
-        self._display.print(Text(text))
-
 
 class _Terminal(Console):
     """A stderr console that never hides the cursor, so a killed process leaves it visible."""
@@ -116,10 +113,10 @@ class _Display(Live):
         )
         self._content = content
 
-    def print(self, text: Text) -> None:
+    def print(self, text: str) -> None:
         """Print a line above the display, soft-wrapped so that it can be copied as one line."""
         with self._lock:
-            self.console.print(text, soft_wrap=True)
+            self.console.print(Text(text), soft_wrap=True)
 
     def refresh(self) -> None:
         # Background jobs do not draw. A closed terminal is handled through SIGHUP.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
+from typing import TypeVar
 
 from paramserver.base.clock import Clock
 from paramserver.base.wording import echo
@@ -21,6 +22,8 @@ from paramserver.monitor.events.progress import (
 )
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.events import Event
+
+T = TypeVar("T")
 
 STATUS_INTERVAL = 5.0
 """Seconds without output after which a status line is printed."""
@@ -81,25 +84,25 @@ class ProgressLines(ProgressDisplay):
         self._output(line)
 
 
-class RowProgress:
-    """Produces a progress line every `STATUS_INTERVAL` seconds for a pass over a dataset.
+def with_row_progress(
+    batches: Iterable[T], rows: int, size: Callable[[T], int], clock: Clock = time.monotonic
+) -> Iterator[T]:
+    """Yield the batches of a pass over a dataset, and print a line every `STATUS_INTERVAL` seconds.
 
     Args:
-        rows: Total number of rows.
-        started: Start time of the pass, in seconds.
+        batches: The batches.
+        rows: The number of rows in all batches together.
+        size: Returns the number of rows in a batch.
+        clock: Returns monotonic seconds.
     """
-
-    def __init__(self, rows: int, started: float) -> None:
-        self._rows = rows
-        self._started = self._written_at = started
-
-    def update(self, done: int, now: float) -> str | None:
-        """Return the line to print when `done` rows are finished, or None if none is due."""
-        if now - self._written_at < STATUS_INTERVAL or done >= self._rows:
-            return None
-        self._written_at = now
-        left = (now - self._started) * (self._rows - done) / done
-        return f"{done:,} of {self._rows:,} rows done, about {left:,.0f} s left"
+    started = written_at = clock()
+    done = 0
+    for batch in batches:
+        yield batch
+        done, now = done + size(batch), clock()
+        if now - written_at >= STATUS_INTERVAL and done < rows:
+            written_at, left = now, (now - started) * (rows - done) / done
+            echo(f"{done:,} of {rows:,} rows done, about {left:,.0f} s left")
 
 
 def _status_line(run: RunDocument) -> str:

@@ -161,12 +161,9 @@ class _Assessment:
 
     def _memory(self) -> Iterator[_Finding]:
         for name, report in sorted(self._evidence.reports.items()):
-            if (
-                report.rows is not None
-                and report.rows["used"] >= NEARLY_FULL * report.rows["limit"]
-            ):
+            if (rows := report.rows) is not None and rows["used"] >= NEARLY_FULL * rows["limit"]:
                 text = (
-                    f"over {100 * NEARLY_FULL:g} % of its {format_bytes(report.rows['limit'])} are "
+                    f"over {100 * NEARLY_FULL:g} % of its {format_bytes(rows['limit'])} are "
                     "used, and a full shard refuses new rows; add a shard, or raise its "
                     "cluster.shard_memory"
                 )
@@ -223,9 +220,8 @@ class _Assessment:
             return self._explain_loss(failed)
         if joining is not None and joining not in self._blocked:
             if (joining.id, chain.owner) in self._evidence.snapshot_rejects:
-                return f"copying to {joining.name} fails: check its memory and its log", (
-                    joining.name,
-                )
+                text = f"copying to {joining.name} fails: check its memory and its log"
+                return text, (joining.name,)
             return f"a new replica is still being copied to {joining.name}", ()
         others = [shard for shard in self._shards if shard.member not in chain.members]
         if blocked := [shard.member for shard in others if shard.member in self._blocked]:

@@ -13,6 +13,7 @@ import logging
 import re
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
@@ -45,7 +46,7 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.monitor.health.row_usage import have_same_slices, limit_reports
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
 from paramserver.rpc.transfer_times import TransferTimes
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.scheduler.run_document import checkpoint_age
@@ -56,6 +57,7 @@ log = logging.getLogger(__name__)
 LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document")
 
 
+@dataclass(eq=False, repr=False)
 class HealthMonitor:
     """Knows the cluster's problems, and logs when each begins and ends.
 
@@ -70,41 +72,29 @@ class HealthMonitor:
         owns_cluster: True for a driver that hosts the coordinator.
 
     Attributes:
+        handlers: The request handlers by message type.
         sources: Each returns the current problems of another of this peer's components.
         own: This peer's report to the leader, refreshed every `POLL_INTERVAL` seconds.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        view: MapView,
-        store: SliceStore,
-        runs: SchedulerHost,
-        unreachable: Callable[[], list[str]],
-        transfers: TransferTimes,
-        clock: Clock,
-        *,
-        owns_cluster: bool,
-    ) -> None:
-        self._me = me
-        self._view = view
-        self._store = store
-        self._runs = runs
-        self._unreachable = unreachable
-        self._transfers = transfers
-        self._clock = clock
+    me: PeerId
+    view: MapView
+    store: SliceStore
+    runs: SchedulerHost
+    unreachable: Callable[[], list[str]]
+    transfers: TransferTimes
+    clock: Clock
+    owns_cluster: bool
+
+    def __post_init__(self) -> None:
         self._coordinator: Coordinator | None = None
         self._published = HealthReport()
         self._checkpoints: dict[tuple[str, int, int], RunCheckpoint] = {}
         self._leaderless_since: float | None = None
         self._logged: list[Problem] = []
         self.sources: list[Callable[[], list[Problem]]] = []
-        self.own = PeerHealth([], [], {}, owns_cluster)
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
+        self.own = PeerHealth([], [], {}, self.owns_cluster)
+        self.handlers = collect_handlers(self)
 
     @handles(GetHealth)
     def _get_health(self, request: Request[GetHealth]) -> Response:
@@ -122,7 +112,7 @@ class HealthMonitor:
     def checkpoints(self) -> dict[str, RunCheckpoint]:
         """Return the checkpoint of each active run whose scheduler has reported one, by name."""
         known = self._published.checkpoints | self.own.checkpoints
-        return {name: known[name] for name in self._view.map.runs if name in known}
+        return {name: known[name] for name in self.view.map.runs if name in known}
 
     def _coordination_problems(self) -> list[Problem]:
         coordinator = self._coordinator
@@ -137,13 +127,13 @@ class HealthMonitor:
             for path in sorted(faults, key=lambda path: not path.endswith("/map"))
         ]
         since = self._leaderless_since
-        if since is not None and self._clock() - since >= PROBLEM_GRACE:
+        if since is not None and self.clock() - since >= PROBLEM_GRACE:
             text = "the cluster has no leader: failures are not repaired, and no run can start"
             problems.append(_problem("no_leader", text))
         return problems
 
     def _stopped_tables(self) -> list[Problem]:
-        tables = self._store.tables.values()
+        tables = self.store.tables.values()
         return [_problem("table_stopped", str(t.stopped)) for t in tables if t.stopped is not None]
 
     async def run(self, coordinator: Coordinator) -> None:
@@ -168,7 +158,7 @@ class HealthMonitor:
     def _refresh(self, coordinator: Coordinator) -> None:
         problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
         problems += [problem for source in self.sources for problem in source()]
-        for run in self._runs.served_documents():
+        for run in self.runs.served_documents():
             directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
@@ -180,27 +170,24 @@ class HealthMonitor:
                 problems.append(_problem("checkpoint_failed", text))
         checkpoints = {key[0]: checkpoint for key, checkpoint in self._checkpoints.items()}
         self.own = PeerHealth(
-            self._unreachable(),
+            self.unreachable(),
             merge_problems(problems),
             checkpoints,
-            self.own.owns_cluster,
+            self.owns_cluster,
             self._own_rows(),
-            self._transfers.averages(self._clock()),
+            self.transfers.averages(self.clock()),
         )
         has_candidate = any(not member.driver for member in coordinator.members.current.values())
-        if (
-            coordinator.leader() is not None
-            or not has_candidate
-            or coordinator.state != "connected"
-        ):
+        expects_leader = has_candidate and coordinator.state == "connected"
+        if not expects_leader or coordinator.leader() is not None:
             self._leaderless_since = None
         elif self._leaderless_since is None:
-            self._leaderless_since = self._clock()
+            self._leaderless_since = self.clock()
 
     def _own_rows(self) -> ShardRows | None:
-        memory, cluster_map = self._store.memory, self._view.map
+        memory, cluster_map = self.store.memory, self.view.map
         if not any(
-            member.id == self._me
+            member.id == self.me
             for name, entry in cluster_map.tables.items()
             if entry.spec.rows
             for chain in cluster_map.chains_of(name)
@@ -208,7 +195,7 @@ class HealthMonitor:
         ):
             return None
         tables = {}
-        for name, table in self._store.tables.items():
+        for name, table in self.store.tables.items():
             if held := [one.rows for one in table.slices.values() if one.rows is not None]:
                 tables[name] = PrimaryRows(
                     slices=len(held),
@@ -240,18 +227,18 @@ class HealthMonitor:
         self, coordinator: Coordinator, leader: Leader, detector: FailureDetector
     ) -> None:
         """Keep the coordinator's report up to date while this peer leads, until cancelled."""
-        tracker, elected = HealthTracker(), self._clock()
+        tracker, elected = HealthTracker(), self.clock()
         rows_due = elected
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            view, now = leader.last_view, self._clock()
+            view, now = leader.last_view, self.clock()
             if view is None or not leader.leads:
                 tracker, elected = HealthTracker(), now
                 continue
             reports = {peer.name: reply.health for peer, reply in detector.replies.items()}
-            reports[self._me.name] = self.own
+            reports[self.me.name] = self.own
             evidence = Evidence(
-                view, self._me.name, reports, detector.unresponsive, leader.snapshot_rejects
+                view, self.me.name, reports, detector.unresponsive, leader.snapshot_rejects
             )
             problems = tracker.assess(evidence, now)
             if not problems and now - elected < NEW_LEADER_HEALTH_DELAY:

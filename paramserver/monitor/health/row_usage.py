@@ -97,11 +97,11 @@ def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
 
 def have_same_slices(one: Mapping[str, ShardRows], other: Mapping[str, ShardRows]) -> bool:
     """Return True if two reports differ at most in their sizes."""
-    first, second = (
-        {
-            shard: {t: part["slices"] for t, part in own["tables"].items()}
-            for shard, own in r.items()
-        }
-        for r in (one, other)
-    )
-    return first == second
+    return _slice_counts(one) == _slice_counts(other)
+
+
+def _slice_counts(reports: Mapping[str, ShardRows]) -> dict[str, dict[str, int]]:
+    return {
+        shard: {table: part["slices"] for table, part in report["tables"].items()}
+        for shard, report in reports.items()
+    }

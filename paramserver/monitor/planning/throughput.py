@@ -200,17 +200,9 @@ class _Costs:
         # The replies share the shard's link with the start of the replication.
         flows = max(exchange.links / exchange.primaries, 1) / max(self._workers - 1, 1)
         shared = min(self._replication, flows * self._shard_arrays * self._array)
-        path = (
-            _Time(
-                compute=compute,
-                requests=self._overhead(trips, pushes),
-                codec=coding,
-                replication=shared,
-            )
-            + _Time({"shard CPU": update})
-            + transfer
-            + self._trip * (trips + RESTART_TRIPS)
-        )
+        path = _Time(compute=compute, requests=self._overhead(trips, pushes), codec=coding)
+        path += _Time({"replication": shared, "shard CPU": update}) + transfer
+        path += self._trip * (trips + RESTART_TRIPS)
         replication = self._shard_link(pushes) + self._chain(1) + self._trip * RESTART_TRIPS
         examples = spec.examples / math.ceil(spec.examples / (spec.batch_size * spec.local_steps))
         return _Pace(exchange, _longest(path, replication), count * microbatch, examples)
@@ -247,9 +239,8 @@ class _Costs:
         passes = exchange.replicas * (OUTER_STEP_PASSES + 2 * workers)  # backups repeat the step
         shard += _Time({"shard CPU": exchange.share * passes * timings.add})
         own = 4 * timings.add + self._overhead(2 * fragments, 1)
-        busy = _Time(compute=compute, requests=own, codec=self._codec.encode) + self._background(
-            shard
-        )
+        busy = _Time(compute=compute, requests=own, codec=self._codec.encode)
+        busy += self._background(shard)
         # A fragment is a run of adjacent slices, so only some of the primaries serve it.
         part = min(1 / (fragments * exchange.share), 1.0)
         worker = _Time({"worker link": min(self._worker_arrays * fragments, 1) / fragments})

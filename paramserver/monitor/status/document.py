@@ -262,12 +262,9 @@ def describe_tables(
             "target_replicas": entry.replicas,
             "checkpoint_age": entry.storage.age(time.time()) if entry.storage else None,
             "peers": [
-                {
-                    "name": peer.name,
-                    "address": peer.address,
-                    "slices": served[peer],
-                    "backups": backups[peer],
-                }
+                PeerSlices(
+                    name=peer.name, address=peer.address, slices=served[peer], backups=backups[peer]
+                )
                 for peer in served | backups
             ],
         }

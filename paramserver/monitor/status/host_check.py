@@ -8,23 +8,19 @@ addresses, "localhost" and the peer's own names are accepted.
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterable
+
+HOST_HEADER = re.compile(r"(?:\[(?P<literal>[^]]*)]|(?P<name>[^:[][^:]*))(?::[0-9]+)?")
+"""An IP address in brackets or any other host, followed by an optional port."""
 
 
 def parse_host(header: str) -> str | None:
     """Return the lowercase host of a Host header without port or brackets; None if malformed."""
-    header = header.strip().lower()
-    if header.startswith("["):
-        host, bracket, rest = header[1:].partition("]")
-        if not bracket or not _is_ip_address(host):
-            return None
-    else:
-        host, colon, rest = header.partition(":")
-        rest = colon + rest
-    port = rest[1:]
-    if not host or (rest and (rest[0] != ":" or not (port.isascii() and port.isdigit()))):
+    match = HOST_HEADER.fullmatch(header.strip().lower())
+    if match is None:
         return None
-    return host
+    return match["name"] or (match["literal"] if _is_ip_address(match["literal"]) else None)
 
 
 def is_allowed_host(header: str, names: Iterable[str]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from functools import cache
 from importlib import resources
 from typing import cast
@@ -36,6 +37,7 @@ STATIC_FILES = {
 }
 
 
+@dataclass(eq=False, repr=False)
 class StatusRoutes:
     """Maps status requests to responses.
 
@@ -46,27 +48,20 @@ class StatusRoutes:
         token: If not None, all paths but the probes and the page's static files require it.
     """
 
-    def __init__(
-        self,
-        status: Callable[[], Status],
-        ready: Callable[[], tuple[str, str]],
-        names: Collection[str],
-        token: str | None,
-    ) -> None:
-        self._status = status
-        self._ready = ready
-        self._names = names
-        self._token = token
+    status: Callable[[], Status]
+    ready: Callable[[], tuple[str, str]]
+    names: Collection[str]
+    token: str | None
+
+    def __post_init__(self) -> None:
         self.events = StatusBroadcaster(self._document)
 
     async def respond(self, request: web.BaseRequest) -> web.StreamResponse:
         """Return the response to `request`, or send it if it is an event stream."""
         hosts = request.headers.getall("Host", [])
-        if len(hosts) != 1 or not is_allowed_host(hosts[0], self._names):
-            return error_response(
-                403,
-                "host not allowed: use an IP address or the name in cluster.advertise",
-            )
+        if len(hosts) != 1 or not is_allowed_host(hosts[0], self.names):
+            text = "host not allowed: use an IP address or the name in cluster.advertise"
+            return error_response(403, text)
         methods = METHODS if request.path != "/events" else ("GET",)
         if request.method not in methods:
             text = f"method not allowed: use {' or '.join(methods)}"
@@ -85,7 +80,7 @@ class StatusRoutes:
                 return await self._stream_events(request)
             case "/metrics":
                 accept = ",".join(request.headers.getall("Accept", []))
-                return build_response(*scrape(self._status(), accept))
+                return build_response(*scrape(self.status(), accept))
             case "/livez":
                 return build_response(b"ok\n")
             case "/readyz":
@@ -106,16 +101,16 @@ class StatusRoutes:
 
     def _is_authorized(self, request: web.BaseRequest) -> bool:
         """Check the bearer token (RFC 6750). A browser's EventSource can send it only in the URL."""
-        if self._token is None or request.path.startswith("/static/"):
+        if self.token is None or request.path.startswith("/static/"):
             return True
         scheme, _, given = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
             given = request.query.get("token", "")
-        return given.isascii() and hmac.compare_digest(given.strip(), self._token)
+        return given.isascii() and hmac.compare_digest(given.strip(), self.token)
 
     def _document(self) -> bytes:
         """Return the current status document as JSON."""
-        return encode_json(self._status())
+        return encode_json(self.status())
 
     def _readiness(self, *, details: bool) -> web.Response:
         """Return the state and, as ``details``, the other problems, the runs and the checkpoints.
@@ -123,9 +118,9 @@ class StatusRoutes:
         A degraded peer is ready. Problems concern the whole cluster, so failing the probe would make
         every pod unready at once, and halt the rollout that may be the remedy.
         """
-        state, reason = self._ready()
+        state, reason = self.ready()
         lines = [state if state == "ok" else f"{state}: {reason}"]
-        if details and "health" in (status := self._status()):
+        if details and "health" in (status := self.status()):
             lines += [f"also: {problem['message']}" for problem in status["health"]["problems"][1:]]
             lines += summarize(status)
         text = "".join(f"{' '.join(line.split())}\n" for line in lines)

@@ -7,7 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Protocol
 
 from paramserver.cluster.coordination.coordinator import Coordinator
@@ -39,6 +39,7 @@ class StatusSource(PeerContext, Protocol):
     health: HealthMonitor
 
 
+@dataclass(eq=False, repr=False)
 class StatusBuilder:
     """Builds the status document and the readiness state of a peer.
 
@@ -53,15 +54,12 @@ class StatusBuilder:
         driver_document: In a driver process, returns the run's status as the driver knows it.
     """
 
-    def __init__(
-        self,
-        peer: StatusSource,
-        role: Role | None,
-        traffic: Traffic,
-        replication: ReplicationCounters | None,
-    ) -> None:
-        self._peer, self._role = peer, role
-        self._traffic, self._replication = traffic, replication
+    peer: StatusSource
+    role: Role | None
+    traffic: Traffic
+    replication: ReplicationCounters | None
+
+    def __post_init__(self) -> None:
         self._started = time.monotonic()
         self.coordinator: Coordinator | None = None
         self.driver_document: Callable[[], dict[str, object]] | None = None
@@ -70,7 +68,7 @@ class StatusBuilder:
         """Return "ok", "degraded" or "not ready", and the reason."""
         if self.coordinator is None:
             return "not ready", "starting"
-        problems = self._peer.health.problems()
+        problems = self.peer.health.problems()
         if not problems:
             return "ok", "ok"
         others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
@@ -88,7 +86,7 @@ class StatusBuilder:
 
     def document(self) -> Status:
         """Return the status document."""
-        peer, coordinator = self._peer, self.coordinator
+        peer, coordinator = self.peer, self.coordinator
         members = coordinator.members.current if coordinator is not None else {}
         status = describe_cluster(
             peer.config.cluster.name, peer.view.map, members.values(), peer.health.report()
@@ -100,11 +98,11 @@ class StatusBuilder:
             "incarnation": peer.me.incarnation,
             "roles": list(peer.roles),
             "address": peer.address,
-            "device": self._role.device if self._role is not None else None,
+            "device": self.role.device if self.role is not None else None,
             "uptime": time.monotonic() - self._started,
             "pid": os.getpid(),
-            "sent": asdict(self._traffic),
-            "replication": asdict(self._replication) if self._replication is not None else {},
+            "sent": asdict(self.traffic),
+            "replication": asdict(self.replication) if self.replication is not None else {},
         }
         if coordinator is None:
             status["health"]["state"] = "not ready"
@@ -116,7 +114,7 @@ class StatusBuilder:
         return status
 
     def _describe_session(self, coordinator: Coordinator) -> CoordinatorDocument:
-        leader, peer = coordinator.leader(), self._peer
+        leader, peer = coordinator.leader(), self.peer
         uses_zookeeper = peer.join is None and peer.config.cluster.zookeeper.address is not None
         return {
             "kind": "zookeeper" if uses_zookeeper else "embedded",
@@ -131,7 +129,7 @@ class StatusBuilder:
         }
 
     def _add_local_slices(self, name: str, table: TableDocument) -> None:
-        local = self._peer.store.tables.get(name)
+        local = self.peer.store.tables.get(name)
         table["local_slices"] = len(local.slices) if local is not None else 0
         if local is not None:
             table["step"] = local.step

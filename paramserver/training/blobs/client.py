@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.files import content_hash
@@ -34,6 +35,7 @@ MAX_REQUESTS = 4
 """Chunks in flight at once; enough to overlap reading, relaying and sending."""
 
 
+@dataclass(eq=False, repr=False)
 class BlobClient:
     """Downloads the blobs of one attempt of a run; implements `BlobFetcher` of the task protocol.
 
@@ -49,19 +51,14 @@ class BlobClient:
         transferred: A byte count that grows while downloads make progress.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        pool: ConnectionPool,
-        driver: Callable[[], str | None],
-        relay: Callable[[], str],
-    ) -> None:
-        self._spec = spec
-        self._pool = pool
-        self._driver = driver
-        self._relay = relay
+    spec: RunSpec
+    pool: ConnectionPool
+    driver: Callable[[], str | None]
+    relay: Callable[[], str]
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
+        self._clock = PauseAwareClock(self._loop.time(), 2 * self.spec.timeout)
         self._downloads = asyncio.Semaphore(MAX_DOWNLOADS)
         self._requests = asyncio.Semaphore(MAX_REQUESTS)
         self._tasks: dict[asyncio.Task[bytearray], None] = {}
@@ -110,7 +107,7 @@ class BlobClient:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _ended(self) -> TryAgain:
-        return TryAgain(f"this worker left run {self._spec.name} while it was fetching its data")
+        return TryAgain(f"this worker left run {self.spec.name} while it was fetching its data")
 
     async def _download(self, digest: str) -> bytearray:
         async with self._downloads:
@@ -125,14 +122,14 @@ class BlobClient:
             actual = await self._loop.run_in_executor(None, content_hash, blob)
         if actual != digest:
             raise BlobUnavailable(
-                f"the driver's copy of blob {digest:.12} of run {self._spec.name} is damaged"
+                f"the driver's copy of blob {digest:.12} of run {self.spec.name} is damaged"
             )
         log.debug("fetched blob %.12s (%d bytes) from the driver", digest, len(blob))
         return blob
 
     async def _fetch_chunk(self, digest: str, offset: int, into: memoryview) -> int:
         """Fill ``into``, retrying while there is progress; return the size of the whole blob."""
-        spec, chunk = self._spec, Chunk(digest, offset, len(into))
+        spec, chunk = self.spec, Chunk(digest, offset, len(into))
         failures, backoff = 0, Backoff()
 
         def on_progress(size: int) -> None:
@@ -169,10 +166,10 @@ class BlobClient:
         self, chunk: Chunk, into: memoryview, on_progress: Callable[[int], None]
     ) -> ChunkReply | ChunkPending:
         """Ask the driver; once it has proved unreachable, ask the relay instead."""
-        spec, address = self._spec, self._driver() if self._direct else None
+        spec, address = self.spec, self.driver() if self._direct else None
         if address is not None:
             try:
-                await self._pool.connection(
+                await self.pool.connection(
                     address, min(PROBE_TIMEOUT, spec.timeout), bulk=bool(into)
                 )
             except ParamserverError as error:
@@ -180,8 +177,8 @@ class BlobClient:
                     log.info("fetching data through the scheduler's peer: %s", error)
                 self._direct, address = False, None
         try:
-            return await self._pool.request(
-                address or self._relay(),
+            return await self.pool.request(
+                address or self.relay(),
                 FetchChunk(spec.name, chunk),
                 timeout=spec.timeout,
                 into=[into] if into else None,

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -48,6 +49,7 @@ class _Read(NamedTuple):
     error: str | None = None
 
 
+@dataclass(eq=False, repr=False)
 class BlobServer:
     """Serves the blobs of one attempt of a run.
 
@@ -59,18 +61,13 @@ class BlobServer:
         relay: Returns the address of the run's scheduler.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        blobs: Mapping[str, Path],
-        pool: ConnectionPool,
-        relay: Callable[[], str],
-    ) -> None:
-        self._spec = spec
-        self._blobs = blobs
-        self._pool = pool
-        self._relay = relay
-        self._wait = LONG_POLL_FRACTION * spec.timeout
+    spec: RunSpec
+    blobs: Mapping[str, Path]
+    pool: ConnectionPool
+    relay: Callable[[], str]
+
+    def __post_init__(self) -> None:
+        self._wait = LONG_POLL_FRACTION * self.spec.timeout
         self._group = asyncio.TaskGroup()
         self._reading: dict[Chunk, asyncio.Task[_Read]] = {}
         self._reads = asyncio.Semaphore(MAX_READS)
@@ -80,7 +77,7 @@ class BlobServer:
 
     @handles(FetchChunk)
     async def _fetch(self, request: Request[FetchChunk]) -> Response:
-        if request.message.run != self._spec.name:
+        if request.message.run != self.spec.name:
             raise Unsupported(f"this peer does not drive run {request.message.run!r}")
         chunk = request.message.chunk
         if (reading := self._reading.get(chunk)) is None:
@@ -91,7 +88,7 @@ class BlobServer:
         if not (await asyncio.wait({reading}, timeout=self._wait))[0]:
             return Response(ChunkPending(self._progress))
         if reading.cancelled():
-            raise NotReady(f"the driver of run {self._spec.name} is stopping")
+            raise NotReady(f"the driver of run {self.spec.name} is stopping")
         size, body, error = reading.result()
         if error is not None:
             raise BlobUnavailable(error)
@@ -114,12 +111,12 @@ class BlobServer:
 
     async def _wanted(self) -> list[Chunk]:
         """Poll the relay until it replies. The driver itself decides when the run is lost."""
-        spec, backoff = self._spec, Backoff()
+        spec, backoff = self.spec, Backoff()
         while True:
             poll = AwaitWantedChunks(spec.name, [*self._uploading], self._progress)
             try:
-                reply = await self._pool.request(
-                    self._relay(), poll, timeout=spec.timeout, attempt=spec.attempt
+                reply = await self.pool.request(
+                    self.relay(), poll, timeout=spec.timeout, attempt=spec.attempt
                 )
             except ParamserverError:
                 await backoff.sleep()
@@ -128,12 +125,12 @@ class BlobServer:
 
     async def _upload(self, chunk: Chunk) -> None:
         """Upload a chunk once; after a failure the relay still lists it as wanted."""
-        spec = self._spec
+        spec = self.spec
         async with self._uploads:
             size, body, failure = await self._read(chunk)
             try:
-                await self._pool.request(
-                    self._relay(),
+                await self.pool.request(
+                    self.relay(),
                     UploadChunk(spec.name, chunk, size, failure),
                     [body] if body else (),
                     timeout=spec.timeout,
@@ -165,9 +162,9 @@ class BlobServer:
             return reading.result()
 
     def _read_file(self, chunk: Chunk) -> _Read:
-        what = f"blob {chunk.digest:.12} of run {self._spec.name}"
+        what = f"blob {chunk.digest:.12} of run {self.spec.name}"
         try:
-            path = self._blobs.get(chunk.digest)
+            path = self.blobs.get(chunk.digest)
             if path is None:
                 return _Read(error=f"the driver has no {what}")
             with path.open("rb", buffering=0) as file:

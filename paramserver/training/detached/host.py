@@ -122,10 +122,8 @@ class DriverHost:
             self._exits.pop(run.name, None)
             records = peer.coordinator.records
             document, spec = await read_submitted(records, run.name)
-            if (
-                spec is not None and 0 < spec.tenure <= tenure
-            ):  # its driver did not live to withdraw it
-                assert document is not None
+            # The run is still in the cluster if its driver did not live to withdraw it.
+            if document is not None and spec is not None and 0 < spec.tenure <= tenure:
                 await discard(records, document, spec, f"run {run.name} has ended")
             return await call(run.close, tenure)
         coordinator, now = peer.coordinator, asyncio.get_running_loop().time()
@@ -211,10 +209,8 @@ class DriverHost:
 
     @handles(ReadPart)
     async def _read_part(self, request: Request[ReadPart]) -> Response:
-        run = self._stored(request.message.run)
-        return Response(
-            StoredStates(), [await self._calls.run(run.read_part, request.message.part)]
-        )
+        run, part = self._stored(request.message.run), request.message.part
+        return Response(StoredStates(), [await self._calls.run(run.read_part, part)])
 
     @handles(StopStoredRun)
     async def _stop(self, request: Request[StopStoredRun]) -> Response:

@@ -179,9 +179,10 @@ class StoredRun:
     def _key(self, folder: str, leaf: object = None) -> str:
         return f"{ROOT}/{folder}/{self.name}" + (f"/{leaf}" if leaf is not None else "")
 
-    def _tenures_in(self, folder: str) -> list[int]:
+    def _last_in(self, folder: str) -> int:
+        """Return the highest tenure that has a file in ``folder``, or 0 if none has."""
         leaves = (key.rpartition("/")[2] for key in self._storage.list(self._key(folder)))
-        return sorted(int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit())
+        return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
 
     def _read(self, model: type[M], folder: str, tenure: int) -> M | None:
         content = self._storage.read(key := self._key(folder, tenure), MAX_STATE_BYTES)
@@ -189,12 +190,12 @@ class StoredRun:
 
     def latest_tenure(self) -> tuple[int, Claim]:
         """Return the highest tenure and its claim; 0 if there is none."""
-        tenure = max(self._tenures_in("tenures"), default=0)
+        tenure = self._last_in("tenures")
         return tenure, self._read(Claim, "tenures", tenure) or Claim(owner=None)
 
     def state(self, tenure: int | None = None) -> RunState | None:
         """Return the run's state, or that of one tenure; None if there is none."""
-        tenure = tenure if tenure is not None else max(self._tenures_in("states"), default=0)
+        tenure = tenure if tenure is not None else self._last_in("states")
         state = self._read(RunState, "states", tenure)
         if state is not None and (state.run, state.tenure) != (self.name, tenure):  # moved by hand
             key = self._key("states", tenure)
@@ -214,7 +215,7 @@ class StoredRun:
 
     def check_tenure(self, tenure: int) -> None:
         """Raise `LockLost` if a later tenure than ``tenure`` has begun."""
-        latest = max(self._tenures_in("tenures"), default=0)
+        latest = self._last_in("tenures")
         if latest < tenure:  # as if the file system were not mounted
             raise StorageFailed(f"{self._storage.location} has lost the files of run {self.name}")
         if latest > tenure:
@@ -317,9 +318,7 @@ class StoredRun:
             UserError: It has not ended, or there is no such run.
             LockLost: Another peer has begun a tenure meanwhile; try again.
         """
-        tenure = max(
-            self._tenures_in("tenures"), default=0
-        )  # first, so that no submission is missed
+        tenure = self._last_in("tenures")  # read first, so that no submission is missed
         state = None
         with contextlib.suppress(InvalidDocument):
             if (state := self.state()) is not None and not state.ended:

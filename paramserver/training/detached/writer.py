@@ -8,6 +8,7 @@ import logging
 import math
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
@@ -149,6 +150,7 @@ class RunWriter:
         return self._parts[part.digest]
 
 
+@dataclass(eq=False, repr=False)
 class StoredDriver:
     """Keeps the storage up to date while a run trains, and ends the run's tenure.
 
@@ -160,17 +162,13 @@ class StoredDriver:
         waits_for: Describes what the run waits for.
     """
 
-    def __init__(
-        self,
-        peer: PeerContext,
-        writer: RunWriter,
-        result: Result,
-        stop: Callable[[str], bool],
-        waits_for: Callable[[], str | None],
-    ) -> None:
-        self._peer, self._writer, self._result = peer, writer, result
-        self._stop, self._waits_for = stop, waits_for
-        self._stopping = False
+    peer: PeerContext
+    writer: RunWriter
+    result: Result
+    stop: Callable[[str], bool]
+    waits_for: Callable[[], str | None]
+
+    _stopping: bool = field(default=False, init=False)
 
     async def run(self, train: Callable[[], Awaitable[object]]) -> None:
         """Restore the directory, ``train`` in it, store the outcome, and withdraw the run.
@@ -181,7 +179,7 @@ class StoredDriver:
             LockLost: Another driver has taken over.
             ParamserverError: The storage failed.
         """
-        writer, result = self._writer, self._result
+        writer, result = self.writer, self.result
         await self._call(writer.restore)
         training = asyncio.ensure_future(train())
         try:
@@ -207,16 +205,16 @@ class StoredDriver:
             outcome = {"status": result.status, "error": result.error, "exit_code": code}
             await self._store({**outcome, "waits_for": None}, final=True)
         # Only now: until then, a successor could save it.
-        await withdraw(self._peer, result.run, writer.state.tenure)
+        await withdraw(self.peer, result.run, writer.state.tenure)
 
     async def _sync_until(self, training: asyncio.Future[object]) -> None:
         failing = False
         while not (await asyncio.wait({training}, timeout=SYNC_INTERVAL))[0]:
             try:
-                if not self._stopping and await self._call(self._writer.stored.stop_requested):
-                    self._stopping = self._stop("`paramserver runs stop`")
-                changes = {**self._progress(), "waits_for": self._waits_for()}
-                await self._call(partial(self._writer.sync, changes))
+                if not self._stopping and await self._call(self.writer.stored.stop_requested):
+                    self._stopping = self.stop("`paramserver runs stop`")
+                changes = {**self._progress(), "waits_for": self.waits_for()}
+                await self._call(partial(self.writer.sync, changes))
             except StorageFailed as error:
                 if not failing:
                     log.warning("the run's newest files are not stored; retrying: %s", error)
@@ -225,7 +223,7 @@ class StoredDriver:
                 failing = False
 
     def _progress(self) -> dict[str, object]:
-        result = self._result
+        result = self.result
         loss = result.loss if result.loss is not None and math.isfinite(result.loss) else None
         return (
             {"epochs": result.epochs, "steps": result.steps, "loss": loss} if result.steps else {}
@@ -233,7 +231,7 @@ class StoredDriver:
 
     async def _store(self, changes: Mapping[str, object], *, final: bool) -> None:
         """Sync for the last time, and retry while the storage fails."""
-        sync = partial(self._writer.sync, {**self._progress(), **changes}, final=final)
+        sync = partial(self.writer.sync, {**self._progress(), **changes}, final=final)
         for _ in range(round(STALL_TIMEOUT / SYNC_INTERVAL)):
             with contextlib.suppress(StorageFailed):
                 return await self._call(sync)
@@ -247,14 +245,14 @@ class StoredDriver:
             TryAgain: It hangs. The tenure must end, because its write might still arrive.
         """
         loop = asyncio.get_running_loop()
-        future, seen = loop.run_in_executor(None, call), self._writer.transferred
+        future, seen = loop.run_in_executor(None, call), self.writer.transferred
         clock = PauseAwareClock(loop.time(), 2 * SYNC_INTERVAL)
         since = clock.read(loop.time())
         try:
             while not (await asyncio.wait({future}, timeout=SYNC_INTERVAL))[0]:
                 now = clock.read(loop.time())
-                if self._writer.transferred != seen:
-                    seen, since = self._writer.transferred, now
+                if self.writer.transferred != seen:
+                    seen, since = self.writer.transferred, now
                 if now - since > STALL_TIMEOUT:
                     raise TryAgain(f"cluster.storage did not respond for {STALL_TIMEOUT:g} s")
             return future.result()

@@ -25,14 +25,9 @@ def run_directory(run: str, checkpoint: Checkpoint | None) -> Path:
 
 
 def owning_directory(checkpoint: Checkpoint) -> Path | None:
-    """Return the run directory that contains a checkpoint; None if the checkpoint was copied
-    elsewhere.
-    """
-    return (
-        checkpoint.directory.parent.parent
-        if checkpoint.directory.parent.name == CHECKPOINTS_DIR
-        else None
-    )
+    """Return the run directory that contains a checkpoint; None if it was copied elsewhere."""
+    parent = checkpoint.directory.parent
+    return parent.parent if parent.name == CHECKPOINTS_DIR else None
 
 
 def is_locked(directory: Path) -> bool:

@@ -255,10 +255,8 @@ class Driver:
         """Download a worker's statistics for the range of test examples that begins at ``start``."""
         name, payload = self._spec.name, b""
         while True:
-            request, address = (
-                FetchEvalStats(name, start, len(payload)),
-                self._peer.runs.address(name),
-            )
+            request = FetchEvalStats(name, start, len(payload))
+            address = self._peer.runs.address(name)
             reply = await self._peer.pool.request(address, request, timeout=self._spec.timeout)
             payload += reply.chunk
             if not reply.chunk or len(payload) >= reply.size:
@@ -473,11 +471,8 @@ class Driver:
             return
         if outcome is not None and outcome.get("attempt", self._spec.attempt) == self._spec.attempt:
             message = outcome.get("error", "the leader aborted the run: its driver seemed dead")
-            code = outcome.get("exit_code")
-            kind = next(
-                (e for e in (UserError, SlicesLost) if e.exit_code == code), ParamserverError
-            )
-            raise kind(str(message))
+            kinds = (e for e in (UserError, SlicesLost) if e.exit_code == outcome.get("exit_code"))
+            raise next(kinds, ParamserverError)(str(message))
 
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
         """Record a failed request, and return when the current run of failures began.

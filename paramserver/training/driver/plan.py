@@ -140,10 +140,9 @@ class Plan(Generic[T]):
             microbatches = self.resume.checkpoint.spec.table.microbatches
         peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
         spec = self.task.spec(self.run, workers, microbatches)
-        spec = spec.model_copy(update={"pause_timeout": self.pause_timeout, "tenure": self.tenure})
-        spec = spec.model_copy(
-            update={**peers, "max_workers": max_workers, "resumed": self.weights is not None}
-        )
+        driving = {"pause_timeout": self.pause_timeout, "tenure": self.tenure}
+        start = {"max_workers": max_workers, "resumed": self.weights is not None}
+        spec = spec.model_copy(update={**peers, **driving, **start})
         if self.resume is None:
             return spec
         old = self.resume.checkpoint.spec
@@ -177,12 +176,8 @@ class Plan(Generic[T]):
             location = (
                 ["--resume", self.url] if source == output else [*location, "--output", self.url]
             )
-        command = [
-            "paramserver",
-            "run" if self.script else "train",
-            *location,
-            *self.cluster_options,
-        ]
+        verb = "run" if self.script else "train"
+        command = ["paramserver", verb, *location, *self.cluster_options]
         given = {option.partition("=")[0] for option in options}
         for override in overrides:
             command += ["--set", override] if override.partition("=")[0] not in given else []

@@ -22,7 +22,7 @@ from paramserver.client.steps import PartialSum
 from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
 from paramserver.config.spec.reduction import children, subtrees
 from paramserver.config.spec.rows import Rows, add_blocks
-from paramserver.config.spec.run import OVERFLOW_LOSS, RunSpec
+from paramserver.config.spec.run import OVERFLOW_LOSS
 from paramserver.config.spec.window import Window
 from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
 from paramserver.scheduler.messages import (
@@ -34,12 +34,10 @@ from paramserver.scheduler.messages import (
 )
 from paramserver.shard.compression.slices import Encoded
 from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.compute_thread import ComputeThread
-from paramserver.training.worker.prefetch import WeightPrefetcher
-from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.compute_thread import Examples
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
-from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
@@ -59,33 +57,14 @@ class _NotFinite(Exception):
     """A result was not finite; the next report says so."""
 
 
-class BspTrainer:
+class BspTrainer(Trainer):
     """Trains the steps of a `StepPlan`.
-
-    Args:
-        spec: The run.
-        reporter: The client of the scheduler.
-        table: The client of the run's weights.
-        prefetcher: Holds the weights.
-        thread: Does the numerical work.
 
     Attributes:
         error: Why the last attempt failed; None once a push has succeeded.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        reporter: Reporter,
-        table: WorkerTable,
-        prefetcher: WeightPrefetcher,
-        thread: ComputeThread,
-    ) -> None:
-        self._spec = spec
-        self._reporter = reporter
-        self._table = table
-        self._prefetcher = prefetcher
-        self._thread = thread
+    def __post_init__(self) -> None:
         self._now = precise_clock()
         self._meter = SpeedMeter()
         self._plan = StepPlan(0, 0, [], 0.0)
@@ -129,7 +108,7 @@ class BspTrainer:
                     log.debug("recomputing from step %s: %s", self._floor(self._plan), error)
                     self._step = self._floor(self._plan)
                 except StepPassed:  # pulling the step again tells how far the shards are
-                    self._prefetcher.invalidate()
+                    self.prefetcher.invalidate()
                     await asyncio.sleep(MIN_RETRY_DELAY)
                 except _Interrupted:
                     pass
@@ -138,7 +117,7 @@ class BspTrainer:
             pass
         finally:
             reporting.cancel()
-            self._thread.drop_ahead()
+            self.thread.drop_ahead()
             # Without a revision, the scheduler sends the plan again.
             self._record_progress(self._plan.revision if completed else None)
 
@@ -148,7 +127,7 @@ class BspTrainer:
         out, started = self._acquire(), self._now()
         for done in range(1, MAX_SAMPLES + 1):
             pulling = self._now()
-            await self._prefetcher.pull_latest(exact=False)
+            await self.prefetcher.pull_latest(exact=False)
             self._meter.record_transfer(self._now() - pulling, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
             next_end = (self._now() - started) * (done + 1) / done
@@ -157,20 +136,20 @@ class BspTrainer:
         self._free_buffers.append(out)
         self.error = None
         speed = self._meter.pop_speed()
-        self._reporter.pending.speed = speed and speed._replace(warm=True)
+        self.reporter.pending.speed = speed and speed._replace(warm=True)
 
     # The plan
 
     def _floor(self, plan: StepPlan) -> int:
         """Return the first step that may need work. A solver also needs the loss of a done step."""
-        return plan.first if self._spec.uses_solver else max(plan.first, self._committed)
+        return plan.first if self.spec.uses_solver else max(plan.first, self._committed)
 
     def _next_window(self) -> AssignedWindow | None:
         """Advance to the next step that has work for this worker, and return its window."""
         floor = self._floor(self._plan)
         # Only a following push would reveal an undone step. Without one, repeat what is uncommitted.
         pauses = self._leaving or not self._ranges(self._step)
-        self._step = floor if pauses and not self._spec.uses_solver else max(self._step, floor)
+        self._step = floor if pauses and not self.spec.uses_solver else max(self._step, floor)
         for assigned in self._plan.windows:
             if self._step < assigned.window.end:
                 self._step = max(self._step, assigned.window.step)
@@ -211,7 +190,7 @@ class BspTrainer:
     # Reports
 
     def _record_progress(self, revision: int | None, *, remaining: float | None = None) -> None:
-        pending = self._reporter.pending
+        pending = self.reporter.pending
         pending.progress = StepProgress(self._step, self._committed, revision, remaining)
         pending.speed = self._meter.pop_speed() or pending.speed
 
@@ -220,23 +199,16 @@ class BspTrainer:
         while True:
             await asyncio.sleep(self._plan.report_interval)
             self._record_progress(self._plan.revision, remaining=self._meter.remaining(self._now()))
-            self._reporter.pending.transient_error = self.error
-            try:
-                reply = await self._reporter.report(wants_work=False)
-            except TRANSIENT_ERRORS as error:
-                if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
-                    raise
-                log.debug("a report failed and will be sent again: %s", error)
-            else:
-                if isinstance(reply, StepPlan):
-                    self._update_plan(reply)
+            self.reporter.pending.transient_error = self.error
+            if isinstance(reply := await self.reporter.report_in_background(), StepPlan):
+                self._update_plan(reply)
 
     # One step
 
     async def _train_step(self, assigned: AssignedWindow) -> None:
         """Make progress on the current step: get its weights, or compute and push."""
         step, (window, ranges), started = self._step, assigned, self._now()
-        if self._prefetcher.iteration != step:
+        if self.prefetcher.iteration != step:
             await self._pull(step)
             return
         if self._sums_step != step:
@@ -249,7 +221,7 @@ class BspTrainer:
             self._sums[subtree] = await self._encoded(await self._sum(window, step, subtree))
         if self._ranges(step) != ranges:
             return
-        if self._spec.table.rows and not self._leaving:
+        if self.spec.table.rows and not self._leaving:
             self._plan_ahead(step + 1)
         await self._push(window, step, [self._sums[subtree] for subtree in needed])
         self._meter.record_step(self._now() - started, self._now())
@@ -262,19 +234,20 @@ class BspTrainer:
             if ranges and window.step <= step < window.end:
                 index, examples = ranges[0][0], len(window.minibatch(step))
                 info = MicrobatchInfo(step, index, window.microbatches, examples, False, (*ranges,))
-                self._thread.plan_ahead(window.epoch, window.microbatch(step, index), step, info)
+                span = window.microbatch(step, index)
+                self.thread.plan_ahead(Examples("train", window.epoch, span, step, info))
 
     async def _encoded(self, total: PartialSum) -> PartialSum:
         """Compress a sum once, so that every retry sends the same bytes."""
-        if self._spec.table.compression is None:
+        if self.spec.table.compression is None:
             return total
         started = self._now()
-        encoded = await self._thread.run(self._table.encode, total.values, None, total.unused)
-        self._reporter.pending.record_time(network=self._now() - started)
+        encoded = await self.thread.run(self.table.encode, total.values, None, total.unused)
+        self.reporter.pending.record_time(network=self._now() - started)
         return total._replace(encoded=cast(Encoded, encoded))
 
     def _subtrees(self, ranges: Sequence[tuple[int, int]], microbatches: int) -> list[Span]:
-        if self._spec.table.combine == "mean":  # the shards weight each microbatch, in float64
+        if self.spec.table.combine == "mean":  # the shards weight each microbatch, in float64
             return [Span(i, i + 1) for start, stop in ranges for i in range(start, stop)]
         return [
             tree for start, stop in ranges for tree in subtrees(Span(start, stop), microbatches)
@@ -282,19 +255,19 @@ class BspTrainer:
 
     async def _pull(self, step: int) -> None:
         """Pull the weights of a step, or learn that the step is already committed."""
-        buffer, started = self._prefetcher.back_buffer(), self._now()
-        pull = self._table.pull_into(
-            buffer, step=step, timeout=self._spec.timeout, uncommitted=True, approximate=True
+        buffer, started = self.prefetcher.back_buffer(), self._now()
+        pull = self.table.pull_into(
+            buffer, step=step, timeout=self.spec.timeout, uncommitted=True, approximate=True
         )
         try:
             if not await self._unless_interrupted(pull):
                 return
         finally:
             network = min(self._meter.transfer, seconds := self._now() - started)
-            self._reporter.pending.record_time(network=network, waiting=seconds - network)
+            self.reporter.pending.record_time(network=network, waiting=seconds - network)
         self._committed = max(self._committed, buffer.committed)
         if buffer.is_at_step(step):
-            self._prefetcher.swap(step)
+            self.prefetcher.swap(step)
         elif self._floor(self._plan) <= step:  # the shards moved on; the next reply will say so
             await asyncio.sleep(MIN_RETRY_DELAY)
 
@@ -304,13 +277,13 @@ class BspTrainer:
             left, right = [await self._sum(window, step, child) for child in children(subtree)]
             started = self._now()
             if left.values.size > MAX_INLINE_ADD:
-                finite = await self._thread.run(_add, left.values, right.values)
+                finite = await self.thread.run(_add, left.values, right.values)
             else:
                 finite = _add(left.values, right.values)
-            self._reporter.pending.record_time(compute=self._now() - started)
+            self.reporter.pending.record_time(compute=self._now() - started)
             if not finite:
                 raise NonFinite(
-                    f"step {step} of table {self._table.name!r} overflowed although each "
+                    f"step {step} of table {self.table.name!r} overflowed although each "
                     "microbatch was finite"
                 )
             self._free_buffers.append(right.values)
@@ -321,24 +294,24 @@ class BspTrainer:
         out, index = self._acquire(), subtree.start
         self._to_compute -= 1
         result, rows, seconds = await self._compute_microbatch(window, step, index, out)
-        self._reporter.pending.record_time(compute=seconds)
-        result = await self._thread.verified(result, out)
-        if self._spec.uses_solver and not result.finite:
+        self.reporter.pending.record_time(compute=seconds)
+        result = await self.thread.verified(result, out)
+        if self.spec.uses_solver and not result.finite:
             out[:] = 0  # the line search overshot and will backtrack
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
-        if not self._thread.check_finite(result, f"microbatch {index} of step {step}"):
+        if not self.thread.check_finite(result, f"microbatch {index} of step {step}"):
             raise _NotFinite
         if self._groups is not None and result.groups != self._groups:
             raise UserError(
                 f"the microbatches of step {step} have different hyperparameters "
                 f"({first_difference(self._groups, result.groups)}): they must depend only on the step"
             )
-        self._groups, unused, table = result.groups, result.unused, self._spec.table
+        self._groups, unused, table = result.groups, result.unused, self.spec.table
         if not result.examples and table.combine == "update" and table.size > table.state:
             unused = ((0, table.size - table.state),)  # or a short step would use every element
         rate = result.groups[0].learning_rate if result.groups else None
         done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight, rate)
-        self._reporter.pending.microbatches.append(done)
+        self.reporter.pending.microbatches.append(done)
         return PartialSum(subtree, result.examples, out, result.weight, unused, rows)
 
     async def _compute_microbatch(
@@ -349,24 +322,24 @@ class BspTrainer:
         assigned = () if discarded else tuple(self._ranges(step))
         info = MicrobatchInfo(step, index, window.microbatches, examples, discarded, assigned)
         # The last step of an epoch has fewer local steps rather than smaller ones.
-        batches = span.split(-(-examples * self._spec.local_steps // window.stride))
+        batches = span.split(-(-examples * self.spec.local_steps // window.stride))
         started, call = self._now(), None
         self._meter.start_microbatch(len(span), self._to_compute, started)
         try:
-            if self._spec.table.rows:
+            if self.spec.table.rows:
                 at = None if discarded else step
-                call = await self._thread.pull_rows("train", window.epoch, span, at, info)
-            pulled, weights = self._now() - started if call else 0.0, self._prefetcher.weights()
-            result, rows = await self._thread.train(
+                call = await self.thread.pull_rows(Examples("train", window.epoch, span, at, info))
+            pulled, weights = self._now() - started if call else 0.0, self.prefetcher.weights()
+            result, rows = await self.thread.train(
                 weights, window.epoch, span, batches, step, out, window.learning_rate, info, call
             )
         except (ParamserverError, StepPassed):
-            if self._spec.table.rows:  # the step starts over, in new buffers
+            if self.spec.table.rows:  # the step starts over, in new buffers
                 await self._release_buffers()
             raise
         if pulled and not discarded:
-            self._reporter.pending.record_time(network=pulled)
-        typical = examples == min(window.stride, self._spec.examples)
+            self.reporter.pending.record_time(network=pulled)
+        typical = examples == min(window.stride, self.spec.examples)
         return result, rows, self._meter.end_microbatch(self._now(), typical=typical) - pulled
 
     async def _push(self, window: Window, step: int, sums: list[PartialSum]) -> None:
@@ -377,15 +350,15 @@ class BspTrainer:
         early = bool(self._ranges(step + 1)) and not self._leaving
         if early:
             self._last_early = max(self._last_early, step)
-        pulls = self._spec.uses_solver or self._spec.table.compression is not None
-        into = None if pulls else self._prefetcher.back_buffer()
-        push = self._table.push_sums(
+        pulls = self.spec.uses_solver or self.spec.table.compression is not None
+        into = None if pulls else self.prefetcher.back_buffer()
+        push = self.table.push_sums(
             sums,
             step=step,
             microbatches=window.microbatches,
             into=into,
             early=early,
-            learning_rate=self._spec.shard_rate(window.learning_rate),
+            learning_rate=self.spec.shard_rate(window.learning_rate),
             groups=self._groups or (),
         )
         started = self._now()
@@ -393,26 +366,25 @@ class BspTrainer:
         try:
             outcome = await self._unless_interrupted(push)
         except BaseException as error:
-            pending = self._reporter.pending
-            pending.refused += isinstance(error, NonFinite)
-            pending.record_time(waiting=self._now() - started)
+            self.reporter.pending.count_pushes(refused=isinstance(error, NonFinite))
+            self.reporter.pending.record_time(waiting=self._now() - started)
             raise
         finally:
             self._pushing = False
         self._buffers_in_flight, self.error = tainted, None
         self._committed = max(self._committed, outcome.committed)
-        pending, now = self._reporter.pending, self._now()
-        pending.duplicate += outcome.duplicate
+        pending, now = self.reporter.pending, self._now()
+        pending.count_pushes(duplicate=outcome.duplicate)
         network = max(now - started - outcome.held, 0.0)
         pending.record_time(network=network, waiting=now - started - network)
         self._meter.record_transfer(network / (len(sums) + (into is not None)), now)
         if into is not None and into.is_at_step(step + 1):
-            self._prefetcher.swap(step + 1)
+            self.prefetcher.swap(step + 1)
 
     # Buffers
 
     def _acquire(self) -> Floats:
-        return self._free_buffers.pop() if self._free_buffers else aligned(self._spec.table.size)
+        return self._free_buffers.pop() if self._free_buffers else aligned(self.spec.table.size)
 
     async def _recycle_sums(self) -> None:
         """Reuse the buffers of an earlier step, unless an abandoned push may still read them."""
@@ -425,11 +397,11 @@ class BspTrainer:
         """Drop the sums in progress, and let the device unmap their buffers."""
         self._sums.clear()
         self._buffers_in_flight = False
-        self._prefetcher.upload_again()
-        self._thread.drop_ahead()
+        self.prefetcher.upload_again()
+        self.thread.drop_ahead()
         # Reported like an empty microbatch, or a device that hangs here would seem to be waiting.
         self._meter.start_microbatch(0, 0, self._now())
-        await self._thread.run(self._thread.compute.release_buffers)
+        await self.thread.run(self.thread.compute.release_buffers)
         self._meter.end_microbatch(self._now(), typical=False)
 
 

@@ -38,14 +38,22 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class _Examples(NamedTuple):
-    """The arguments of `ComputeThread.pull_rows`."""
+class Examples(NamedTuple):
+    """Identifies the examples of one call of a `SparseCompute`, and the rows to read for them.
+
+    Attributes:
+        split: The split that the examples belong to.
+        epoch: Index of the epoch, from 0.
+        span: Positions in the epoch's order, or in the split.
+        step: The BSP step at which to read the rows; None for the newest rows.
+        info: The microbatch's position within its BSP step.
+    """
 
     split: Split | Literal["train"]
     epoch: int
     span: Span
     step: int | None
-    info: MicrobatchInfo
+    info: MicrobatchInfo = FULL_BATCH
 
 
 class ComputeThread:
@@ -76,29 +84,15 @@ class ComputeThread:
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
         self._checks_finite = isinstance(compute, CheckedCompute) and compute.checks_finite
         self._has_reader = False
-        self._ahead: tuple[_Examples, asyncio.Future[RowCall]] | None = None
+        self._ahead: tuple[Examples, asyncio.Future[RowCall]] | None = None
 
     async def run(self, function: Callable[..., T], *arguments: object) -> T:
         """Run blocking numerical work on the compute thread."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._executor, function, *arguments)
 
-    async def pull_rows(
-        self,
-        split: Split | Literal["train"],
-        epoch: int,
-        span: Span,
-        step: int | None,
-        info: MicrobatchInfo = FULL_BATCH,
-    ) -> RowCall | None:
+    async def pull_rows(self, examples: Examples) -> RowCall | None:
         """Pull the rows that examples are known to need, for `train` or `evaluate`.
-
-        Args:
-            split: The examples' split.
-            epoch: Index of the epoch, from 0.
-            span: Positions in the epoch's order, or in the split.
-            step: The BSP step to read at; None for the newest rows.
-            info: The microbatch's position within its BSP step.
 
         Returns:
             None if the run has no sparse tables.
@@ -108,7 +102,6 @@ class ComputeThread:
         """
         if self._rows is None:
             return None
-        examples = _Examples(split, epoch, span, step, info)
         if self._ahead is not None and self._ahead[0] == examples:
             (_, planning), self._ahead = self._ahead, None
             call = await planning
@@ -118,13 +111,12 @@ class ComputeThread:
         await self._rows.prefetch(call)
         return call
 
-    def plan_ahead(self, epoch: int, span: Span, step: int, info: MicrobatchInfo) -> None:
+    def plan_ahead(self, examples: Examples) -> None:
         """Begin to read the ids of the training examples that `pull_rows` is likely to get next.
 
         The rows are pulled only then, so this changes no result.
         """
         self.drop_ahead()
-        examples = _Examples("train", epoch, span, step, info)
         loop = asyncio.get_running_loop()
         self._ahead = examples, loop.run_in_executor(self._executor, self._plan, examples)
 
@@ -135,7 +127,7 @@ class ComputeThread:
             if not planning.cancel() and not planning.cancelled():
                 planning.exception()
 
-    def _plan(self, examples: _Examples) -> RowCall:
+    def _plan(self, examples: Examples) -> RowCall:
         """Ask for the ids of some examples, and sort them; for the compute thread."""
         assert self._rows is not None
         split, epoch, span, step, info = examples

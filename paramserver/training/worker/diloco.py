@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 from collections import deque
 from collections.abc import Callable
@@ -24,21 +23,16 @@ from paramserver.base.spans import Span
 from paramserver.base.timing import MIN_REPORT_INTERVAL, report_interval
 from paramserver.base.waiting import Notifier, root_cause
 from paramserver.client.results import PulledTable
-from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
+from paramserver.config.spec.run import MAX_STEPS_PER_CALL
 from paramserver.errors import NonFinite
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
 from paramserver.scheduler.work.ranges import MAX_RESERVED
 from paramserver.shard.compression.slices import Encoded
 from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult
-from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.local_weights import LocalWeights
-from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
-from paramserver.training.worker.stopwatch import Stopwatch
-from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.trainer import Trainer
 from paramserver_kernels.engine.magnitude import is_finite
-
-log = logging.getLogger(__name__)
 
 CALL_SECONDS = 0.05
 """The intended duration of one call of the `Compute`; only between calls can a worker synchronize."""
@@ -118,33 +112,18 @@ class _Session:
         return self.trained - min(fragment.synced for fragment in self.fragments)
 
 
-class DilocoTrainer:
-    """Trains on the assignments of one incarnation of a worker, in the mode "diloco".
+class DilocoTrainer(Trainer):
+    """Trains on the assignments of one incarnation of a worker, in the mode "diloco"."""
 
-    Args:
-        spec: The run.
-        reporter: This incarnation's client of the scheduler.
-        table: This incarnation's client of the run's weights.
-        thread: Does the numerical work, and keeps the inner optimizer's state.
-        stopwatch: Records how the time is spent.
-    """
-
-    def __init__(
-        self,
-        spec: RunSpec,
-        reporter: Reporter,
-        table: WorkerTable,
-        thread: ComputeThread,
-        stopwatch: Stopwatch,
-    ) -> None:
-        assert spec.diloco is not None
-        self._spec, self._settings = spec, spec.diloco
-        self._reporter, self._table = reporter, table
-        self._thread, self._stopwatch = thread, stopwatch
+    def __post_init__(self) -> None:
+        assert self.spec.diloco is not None
+        self._settings = self.spec.diloco
         self._now = asyncio.get_running_loop().time
-        self._weights = LocalWeights(spec.table, thread)
+        self._weights = LocalWeights(self.spec.table, self.thread)
         self._local = self._weights.array
-        self._pushed = aligned(spec.table.size)  # the local weights at each fragment's last push
+        self._pushed = aligned(
+            self.spec.table.size
+        )  # the local weights at each fragment's last push
         self._step_seconds = CALL_SECONDS
         self._changes = Notifier()
         self._report_now = asyncio.Event()
@@ -155,38 +134,39 @@ class DilocoTrainer:
         self._leaving = True
         self._changes.notify()
 
-    async def train(self, work: TrainRange) -> None:
+    async def train(self, work: TrainRange, _: asyncio.TaskGroup) -> None:
         """Train on a range and on further ones until there are none, and synchronize all fragments.
 
-        The last results, or a non-finite one, are left in the pending report.
+        The last results, or a non-finite one, are left in the pending report. Unlike
+        `RangeTrainer.train`, this method starts no task that outlives it, so it ignores the group.
 
         Raises:
             ParamserverError: A pull, push or report failed; unsynchronized examples are trained again.
         """
-        self._stopwatch.start()
-        bounds, count = self._spec.table.bounds, self._spec.table.slices
+        self.stopwatch.start()
+        bounds, count = self.spec.table.bounds, self.spec.table.slices
         spans = Span(0, count).split(min(self._settings.fragments, count))
         fragments = [
             Fragment(range(s.start, s.stop), slice(bounds[s.start], bounds[s.stop])) for s in spans
         ]
-        session = _Session(PulledTable(self._spec.table), fragments, deque([work]), work.assignment)
+        session = _Session(PulledTable(self.spec.table), fragments, deque([work]), work.assignment)
         try:
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report(session))
                 await self._pull(session, range(count))
-                await self._thread.run(self._weights.reset, session.shared.weights)
+                await self.thread.run(self._weights.reset, session.shared.weights)
                 if await self._train(session, group):
                     await self._flush(session, group)
                 reporting.cancel()
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         finally:  # also if a failed heartbeat cancels this call
-            self._reporter.pending.repeated += session.unsynced_examples
-            self._reporter.pending.sync = None
+            self.reporter.pending.repeated += session.unsynced_examples
+            self.reporter.pending.sync = None
 
     async def _train(self, session: _Session, group: asyncio.TaskGroup) -> bool:
         """Train until no assignment is left; return False if a result was not finite."""
-        interval = math.ceil(self._spec.local_steps / len(session.fragments))
+        interval = math.ceil(self.spec.local_steps / len(session.fragments))
         await self._until(lambda: session.state is not None)
         assert session.state is not None
         session.sync = session.state.due
@@ -219,23 +199,21 @@ class DilocoTrainer:
         count = max(min(most, MAX_STEPS_PER_CALL, int(CALL_SECONDS / self._step_seconds)), 1)
         size, stop = work.batch_size, min(work.start + count * work.batch_size, work.stop)
         batches = [Span(at, min(at + size, stop)) for at in range(work.start, stop, size)]
-        span, started = Span(work.start, stop), self._now()
+        started = self._now()
         # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
-        update = work.epoch * -(-self._spec.examples // size) + work.start // size
-        with self._stopwatch.measure("compute"):
+        update = work.epoch * -(-self.spec.examples // size) + work.start // size
+        with self.stopwatch.measure("compute"):
             result = await self._weights.train(work.epoch, batches, update, work.learning_rate)
-        if not self._thread.check_finite(
-            result, f"positions {span.start} to {stop} of epoch {work.epoch}"
-        ):
+        where = f"positions {work.start} to {stop} of epoch {work.epoch}"
+        if not self.thread.check_finite(result, where):
             return False
         seconds = max((self._now() - started) / len(batches), 1e-5)
         self._step_seconds = (self._step_seconds + seconds) / 2
-        if (
-            session.steps and session.unsynced[-1].assignment == work.assignment
-        ):  # for a small report
+        # Merging the results since the last push keeps the report small.
+        if session.steps and session.unsynced[-1].assignment == work.assignment:
             result = session.unsynced.pop().result + result
         session.steps += len(batches)
-        session.trained += len(span)
+        session.trained += stop - work.start
         session.unsynced.append(_Trained(session.trained, work.assignment, stop, result))
         session.ranges[0] = replace(work, start=stop)
         if stop == work.stop:
@@ -255,8 +233,8 @@ class DilocoTrainer:
         examples, fragment.sent = session.trained - fragment.sent, session.trained
         if examples:
             fragment.in_flight = True
-            with self._stopwatch.measure("network"):
-                change = await self._thread.run(self._change_of, fragment, session.shared.weights)
+            with self.stopwatch.measure("network"):
+                change = await self.thread.run(self._change_of, fragment, session.shared.weights)
             group.create_task(self._exchange(session, sync, change, examples, last=last))
 
     def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
@@ -269,16 +247,10 @@ class DilocoTrainer:
             shared[span] -= self._local[span]
         if not is_finite(shared[fragment.span]):
             raise NonFinite("its local steps produced NaN or infinity")
-        return self._table.encode(shared, fragment.slices)
+        return self.table.encode(shared, fragment.slices)
 
     async def _exchange(
-        self,
-        session: _Session,
-        sync: int,
-        change: Floats | Encoded,
-        examples: int,
-        *,
-        last: bool,
+        self, session: _Session, sync: int, change: Floats | Encoded, examples: int, *, last: bool
     ) -> None:
         fragment = session.fragment(sync)
 
@@ -290,33 +262,33 @@ class DilocoTrainer:
                 quorum, grace = 1, min(grace, ASSIGNMENT_SECONDS)
             elif last:  # the others need up to two assignments to get to their last push
                 grace += 4 * ASSIGNMENT_SECONDS
-            return RoundRules(examples, workers, quorum, grace, grace + self._spec.timeout, sync)
+            return RoundRules(examples, workers, quorum, grace, grace + self.spec.timeout, sync)
 
-        with self._stopwatch.measure("network"):
-            outcome = await self._table.push_checked(
+        with self.stopwatch.measure("network"):
+            outcome = await self.table.push_checked(
                 change,
                 computed_from=session.shared.versions.tolist(),
-                timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
+                timeout=self.spec.timeout if self._leaving else self.spec.recovery_timeout,
                 slices=fragment.slices,
                 rules=rules,
             )
-        self._reporter.pending.pushed(outcome)
+        self.reporter.pending.pushed(outcome)
         fragment.synced = fragment.sent
         synced = min(other.synced for other in session.fragments)
         while session.unsynced and session.unsynced[0].after <= synced:
             _, assignment, position, result = session.unsynced.popleft()
             sums, rate = dict(result.sums), result.learning_rate
             done = RangeDone(assignment, position, result.examples, sums, result.weight, rate)
-            self._reporter.pending.range_done(done, self._table.router.entry.chain_version)
+            self.reporter.pending.range_done(done, self.table.router.entry.chain_version)
         if not last:
             await self._pull(session, fragment.slices)
         fragment.arrived, fragment.in_flight = not last, not last
         self._changes.notify()
 
     async def _pull(self, session: _Session, slices: range) -> None:
-        timeout = self._spec.recovery_timeout
-        with self._stopwatch.measure("network"):
-            while not await self._table.pull_into(
+        timeout = self.spec.recovery_timeout
+        with self.stopwatch.measure("network"):
+            while not await self.table.pull_into(
                 session.shared, step=None, timeout=timeout, slices=slices, approximate=True
             ):
                 pass
@@ -337,7 +309,7 @@ class DilocoTrainer:
 
         for fragment in session.fragments:
             if fragment.arrived:
-                await self._thread.run(rebase, fragment.span)
+                await self.thread.run(rebase, fragment.span)
                 fragment.in_flight = fragment.arrived = False
 
     async def _wait_for(self, session: _Session, fragment: Fragment) -> None:
@@ -360,7 +332,7 @@ class DilocoTrainer:
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         """Wait for an exchange or a report, whose own timeouts end the task group."""
-        while not await self._changes.until(condition, self._spec.timeout):
+        while not await self._changes.until(condition, self.spec.timeout):
             pass
 
     # Reports
@@ -369,7 +341,7 @@ class DilocoTrainer:
         """Return the number of minibatches to ask for."""
         left = sum((work.stop - work.start) / work.batch_size for work in session.ranges)
         # It may hold the assignments of two rounds, and is stopped at `MAX_RESERVED`.
-        least = 4 * self._spec.local_steps / MAX_RESERVED
+        least = 4 * self.spec.local_steps / MAX_RESERVED
         steps = math.ceil(max(ASSIGNMENT_SECONDS / self._step_seconds, least))
         return steps if left < steps and not self._leaving and not session.flushing else 0
 
@@ -377,19 +349,12 @@ class DilocoTrainer:
         """Report until cancelled. Training continues while the scheduler fails over."""
         while True:
             self._report_now.clear()
-            self._stopwatch.lap()
-            self._reporter.pending.sync = SyncProgress(
-                session.sync,
-                session.known,
-                self._wanted(session),
-                session.trained,
+            self.stopwatch.lap()
+            progress = SyncProgress(
+                session.sync, session.known, self._wanted(session), session.trained
             )
-            try:
-                reply = await self._reporter.report(wants_work=False)
-            except TRANSIENT_ERRORS as error:
-                if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
-                    raise
-                log.debug("a report failed and will be sent again: %s", error)
+            self.reporter.pending.sync = progress
+            if (reply := await self.reporter.report_in_background()) is None:
                 await asyncio.sleep(MIN_REPORT_INTERVAL)  # each failed report is sent again later
                 continue
             assert isinstance(reply, SyncState)

@@ -7,6 +7,7 @@ gradients, with AdaGrad in the paper.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
@@ -14,6 +15,7 @@ from paramserver.training.task import StepResult
 from paramserver.training.worker.prefetch import WeightPrefetcher
 
 
+@dataclass(eq=False, repr=False)
 class Downpour:
     """Trains a local copy of the weights, and replaces it with the shards' copy periodically.
 
@@ -27,20 +29,13 @@ class Downpour:
         train_locally: Takes the steps; has the signature of `ComputeThread.train_locally`.
     """
 
-    def __init__(
-        self,
-        prefetcher: WeightPrefetcher,
-        local_steps: int,
-        pull_every: int,
-        train_locally: Callable[..., Awaitable[StepResult]],
-    ) -> None:
-        self._prefetcher = prefetcher
-        self._local_steps = local_steps
-        self._pull_every = pull_every
-        self._train_locally = train_locally
-        self._pulls = 0
-        self._steps_until_pull = 0
-        self._pushes_since_pull = 0
+    prefetcher: WeightPrefetcher
+    local_steps: int
+    pull_every: int
+    train_locally: Callable[..., Awaitable[StepResult]]
+
+    def __post_init__(self) -> None:
+        self._pulls = self._steps_until_pull = self._pushes_since_pull = 0
 
     async def train(
         self, epoch: int, batches: Sequence[Span], out: Floats, fixed_rate: float | None = None
@@ -50,18 +45,18 @@ class Downpour:
         A ``fixed_rate`` replaces the scheduled learning rate.
         """
         result: StepResult | None = None
-        missing = max(self._local_steps - len(batches), 0)
+        missing = max(self.local_steps - len(batches), 0)
         while batches:
-            prefetcher = self._prefetcher
+            prefetcher = self.prefetcher
             if not self._steps_until_pull or prefetcher.iteration != self._pulls:
                 self._pulls += 1
                 await prefetcher.next(self._pulls)
-                self._steps_until_pull, self._pushes_since_pull = self._pull_every, 0
+                self._steps_until_pull, self._pushes_since_pull = self.pull_every, 0
             now, batches = batches[: self._steps_until_pull], batches[self._steps_until_pull :]
             self._steps_until_pull -= len(now)
             update = int(prefetcher.front.versions.min()) + self._pushes_since_pull
             weights, add = prefetcher.weights(), result is not None
-            found = await self._train_locally(weights, epoch, now, update, out, fixed_rate, add)
+            found = await self.train_locally(weights, epoch, now, update, out, fixed_rate, add)
             result = found if result is None else result + found
         assert result is not None
         self._steps_until_pull = max(self._steps_until_pull - missing, 0)

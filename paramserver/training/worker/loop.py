@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from concurrent.futures import Executor
+from dataclasses import dataclass
 from typing import cast
 
 from paramserver.base.spans import Span
@@ -25,7 +26,7 @@ from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer
-from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.compute_thread import ComputeThread, Examples
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
@@ -39,6 +40,7 @@ from paramserver_kernels.codec import REFERENCE
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class RunWorker:
     """One incarnation of a worker in one run.
 
@@ -51,21 +53,16 @@ class RunWorker:
         blobs: Downloads the data that ``compute`` may be waiting for.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        reporter: Reporter,
-        table: WorkerTable,
-        compute: Compute,
-        executor: Executor,
-        blobs: BlobClient,
-    ) -> None:
-        self._blobs = blobs
-        self._spec = spec
-        self._table = table
-        self._compute = compute
-        self._thread = ComputeThread(spec, compute, executor, reporter, table)
-        self._reporter = reporter
+    spec: RunSpec
+    reporter: Reporter
+    table: WorkerTable
+    compute: Compute
+    executor: Executor
+    blobs: BlobClient
+
+    def __post_init__(self) -> None:
+        spec, reporter, table, compute = self.spec, self.reporter, self.table, self.compute
+        self._thread = ComputeThread(spec, compute, self.executor, reporter, table)
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
         self._stopwatch = Stopwatch(
             precise_clock(), lambda **spent: reporter.pending.record_time(**spent)
@@ -73,27 +70,19 @@ class RunWorker:
         self._prefetcher = WeightPrefetcher(
             table, spec.table, spec.timeout, wait_for_permit, self._stopwatch
         )
-        self._ranges = RangeTrainer(
-            spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
-        )
-        self._bsp = BspTrainer(spec, reporter, table, self._prefetcher, self._thread)
-        self._diloco = None
-        if spec.diloco is not None:
-            self._diloco = DilocoTrainer(spec, reporter, table, self._thread, self._stopwatch)
+        shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
+        self._bsp = BspTrainer(*shared)
+        self._ranges = RangeTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
         runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
         table.use_compression(runner)
-        self._group: asyncio.TaskGroup | None = None
         self._leaving = False
         self._eval_pass = 0
-
-    def __repr__(self) -> str:
-        return f"<RunWorker on {self._spec.name}: {self._reporter!r}, {self._prefetcher!r}>"
 
     @property
     def scheduler_unreachable(self) -> bool:
         """True if neither reports nor heartbeats have been acknowledged for several seconds."""
-        return self._reporter.seconds_since_reply > max(
-            LEAVE_TIMEOUT, 2 * self._spec.heartbeat_interval
+        return self.reporter.seconds_since_reply > max(
+            LEAVE_TIMEOUT, 2 * self.spec.heartbeat_interval
         )
 
     def leave(self) -> None:
@@ -101,8 +90,6 @@ class RunWorker:
         self._leaving = True
         self._ranges.leave()
         self._bsp.leave()
-        if self._diloco is not None:
-            self._diloco.leave()
 
     async def run(self) -> Finished:
         """Work until the run finishes or this worker has left it.
@@ -125,29 +112,29 @@ class RunWorker:
             try:
                 return await self._work()
             except NonFinite as error:  # the sum of a step's microbatches overflowed
-                self._reporter.pending.non_finite_error = str(error)
+                self.reporter.pending.non_finite_error = str(error)
             except ShardFull as error:  # not this worker's fault, and no other could do better
-                self._reporter.pending.full_shard = error.text[:MAX_ERROR_CHARS]
+                self.reporter.pending.full_shard = error.text[:MAX_ERROR_CHARS]
             except TRANSIENT_ERRORS as error:
                 if str(error) != last_error:
                     last_error = str(error)
                     log.debug("requesting work again after: %s", last_error)
                 self._bsp.error = last_error[:MAX_ERROR_CHARS]
-                self._reporter.pending.transient_error = self._bsp.error
-                if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
+                self.reporter.pending.transient_error = self._bsp.error
+                if self.reporter.seconds_since_reply > self.spec.recovery_timeout:
                     raise TryAgain(
-                        f"run {self._spec.name} was unreachable for "
-                        f"{self._spec.recovery_timeout:g} s: {error}"
+                        f"run {self.spec.name} was unreachable for "
+                        f"{self.spec.recovery_timeout:g} s: {error}"
                     ) from error
                 await asyncio.sleep(delay := backoff.next())
-                if self._reporter.seconds_since_reply < 2 * delay:
+                if self.reporter.seconds_since_reply < 2 * delay:
                     backoff.reset()
                 self._prefetcher.invalidate()
             except Evicted as error:
                 # The error may come from a shard; only the scheduler knows the reason.
                 raise await self._send_final_report() or error from None
             except ParamserverError as error:
-                self._reporter.pending.fatal_error = str(error)[:MAX_ERROR_CHARS]
+                self.reporter.pending.fatal_error = str(error)[:MAX_ERROR_CHARS]
                 await self._send_final_report()
                 raise
 
@@ -156,7 +143,7 @@ class RunWorker:
         with one.
         """
         try:
-            await self._reporter.report(wants_work=False)
+            await self.reporter.report(wants_work=False)
         except Evicted as error:
             return error
         except ParamserverError as error:
@@ -166,58 +153,51 @@ class RunWorker:
     async def _work(self) -> Finished:
         try:
             async with asyncio.TaskGroup() as group:
-                self._group = group
-                sending = self._reporter.send_heartbeats(
-                    lambda: self._table.router.transferred + self._blobs.transferred
+                sending = self.reporter.send_heartbeats(
+                    lambda: self.table.router.transferred + self.blobs.transferred
                 )
                 heartbeats = group.create_task(sending)
                 try:
-                    return await self._loop()
+                    return await self._loop(group)
                 finally:
                     heartbeats.cancel()
                     self._prefetcher.stop()
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
-        finally:
-            self._group = None
 
-    async def _loop(self) -> Finished:
+    async def _loop(self, group: asyncio.TaskGroup) -> Finished:
         while True:
             if self._leaving:
-                await self._reporter.leave()
+                await self.reporter.leave()
                 return Finished("left", None)
             self._stopwatch.lap()
-            work = await self._reporter.report(wants_work=True)
+            work = await self.reporter.report(wants_work=True)
             if isinstance(work, Finished):
                 return work
             if isinstance(work, InitWeights):
-                weights = await self._thread.run(self._compute.initial_weights, work.seed)
-                await self._table.initialize(weights)
+                weights = await self._thread.run(self.compute.initial_weights, work.seed)
+                await self.table.initialize(weights)
                 del weights  # or this copy of the model stays in memory for the whole run
-                self._reporter.pending.initialized = True
+                self.reporter.pending.initialized = True
             elif isinstance(work, StepPlan):
-                assert self._group is not None
                 self._stopwatch.stop()  # BSP steps record their own time, but not the gaps
                 try:
-                    await self._bsp.train(work, self._group)
+                    await self._bsp.train(work, group)
                 finally:
                     self._stopwatch.start()
             elif isinstance(work, Calibrate):
                 self._stopwatch.start()
                 await self._bsp.calibrate(work)
-            elif isinstance(work, TrainRange) and self._diloco is not None:
-                await self._diloco.train(work)
             elif isinstance(work, TrainRange):
-                assert self._group is not None
-                await self._ranges.train(work, self._group)
+                await self._ranges.train(work, group)
             elif isinstance(work, Evaluate):
                 self._stopwatch.stop()
                 await self._evaluate(work)
 
     async def _wait_for_permit(self, iteration: int) -> None:
         """Wait until the SSP staleness bound allows a pull, and until the cluster map is new enough."""
-        await self._table.router.wait_for_chain_version(
-            await self._reporter.wait_for_pull_permit(iteration)
+        await self.table.router.wait_for_chain_version(
+            await self.reporter.wait_for_pull_permit(iteration)
         )
 
     async def _evaluate(self, work: Evaluate) -> None:
@@ -230,12 +210,12 @@ class RunWorker:
         self._eval_pass = work.pass_id
         span, split = Span(work.start, work.stop), cast(Split, work.split)
         try:
-            rows = await self._thread.pull_rows(split, 0, span, work.step)
+            rows = await self._thread.pull_rows(Examples(split, 0, span, work.step))
             result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
         except StepPassed:
             return
-        result = checked(result, self._spec, f"{work.split} examples {work.start} to {work.stop}")
-        self._reporter.pending.evaluated.append(
+        result = checked(result, self.spec, f"{work.split} examples {work.start} to {work.stop}")
+        self.reporter.pending.evaluated.append(
             RangeEvaluated(work.assignment, result.examples, dict(result.sums), result.weight)
         )
-        self._reporter.pending.measured = result.measured
+        self.reporter.pending.measured = result.measured

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 from paramserver.base.arrays import Floats
 from paramserver.client.results import PulledTable
@@ -21,6 +22,7 @@ EVAL_WEIGHTS = -2
 """The iteration number of weights that were pulled for evaluation."""
 
 
+@dataclass(eq=False, repr=False)
 class WeightPrefetcher:
     """Two buffers of a table's weights: the front one to compute with, the back one to pull into.
 
@@ -32,30 +34,21 @@ class WeightPrefetcher:
         stopwatch: Measures the pulls.
     """
 
-    def __init__(
-        self,
-        table: WorkerTable,
-        spec: TableSpec,
-        timeout: float,
-        wait_for_permit: Callable[[int], Awaitable[None]] | None,
-        stopwatch: Stopwatch,
-    ) -> None:
-        self._stopwatch = stopwatch
-        self._table = table
-        self._timeout = timeout
-        self._wait_for_permit = wait_for_permit
-        self.front = PulledTable(spec)
-        self._back = PulledTable(spec)
+    table: WorkerTable
+    spec: TableSpec
+    timeout: float
+    wait_for_permit: Callable[[int], Awaitable[None]] | None
+    stopwatch: Stopwatch
+
+    def __post_init__(self) -> None:
+        self.front = PulledTable(self.spec)
+        self._back = PulledTable(self.spec)
         self._on_device = False
-        self._compresses = spec.compression is not None
         self._is_approximate = False  # evaluation must measure the weights that will be saved
         self.iteration = NO_WEIGHTS
         """The front buffer's iteration: the step in BSP, the worker's own counter in SSP and ASP."""
         self._task: asyncio.Task[None] | None = None
         self._prefetched = NO_WEIGHTS
-
-    def __repr__(self) -> str:
-        return f"<WeightPrefetcher {self._table.name!r} at {self.iteration}>"
 
     def invalidate(self) -> None:
         """Mark the front buffer as empty; after an error it may hold another attempt's weights."""
@@ -123,7 +116,7 @@ class WeightPrefetcher:
         """Bring the back buffer, which holds the weights of ``iteration``, to the front."""
         self.front, self._back = self._back, self.front
         self.iteration = iteration
-        self._is_approximate = self._compresses and not exact
+        self._is_approximate = self.spec.compression is not None and not exact
         self._on_device = False
 
     async def _prefetch(self, iteration: int) -> None:
@@ -136,13 +129,13 @@ class WeightPrefetcher:
 
     async def _fetch(self, iteration: int) -> None:
         """Pull into the back buffer once the consistency model allows it."""
-        if self._wait_for_permit is not None:
-            await self._wait_for_permit(iteration)
+        if self.wait_for_permit is not None:
+            await self.wait_for_permit(iteration)
         await self._pull(None)
 
     async def _pull(self, step: int | None, *, exact: bool = False) -> None:
-        with self._stopwatch.measure("network"):
-            while not await self._table.pull_into(
-                self._back, step=step, timeout=self._timeout, approximate=not exact
+        with self.stopwatch.measure("network"):
+            while not await self.table.pull_into(
+                self._back, step=step, timeout=self.timeout, approximate=not exact
             ):
                 pass

@@ -22,17 +22,13 @@ from paramserver.base.spans import Span
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.results import PushResult
 from paramserver.config.spec.rows import Rows
-from paramserver.config.spec.run import RunSpec
 from paramserver.errors import DeadlineExceeded, NonFinite
 from paramserver.scheduler.messages import Ack, RangeDone, TrainRange
 from paramserver.shard.compression.slices import Encoded
 from paramserver.training.task import StepResult
-from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.compute_thread import Examples
 from paramserver.training.worker.downpour import Downpour
-from paramserver.training.worker.prefetch import WeightPrefetcher
-from paramserver.training.worker.reporter import Reporter
-from paramserver.training.worker.stopwatch import Stopwatch
-from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.trainer import Trainer
 
 
 class Minibatch(NamedTuple):
@@ -58,43 +54,21 @@ def minibatches(work: TrainRange, first_step: int) -> Iterator[Minibatch]:
         yield Minibatch(work, Span(start, min(start + work.batch_size, work.stop)), step)
 
 
-class RangeTrainer:
-    """Trains on the SSP or ASP assignments of one incarnation of a worker.
+class RangeTrainer(Trainer):
+    """Trains on the SSP or ASP assignments of one incarnation of a worker."""
 
-    Args:
-        spec: The run.
-        reporter: This incarnation's client of the scheduler.
-        table: This incarnation's client of the run's weights.
-        prefetcher: Pulls the weights, in SSP within the staleness bound.
-        thread: Does the numerical work.
-        stopwatch: Records how the time is spent.
-    """
-
-    def __init__(
-        self,
-        spec: RunSpec,
-        reporter: Reporter,
-        table: WorkerTable,
-        prefetcher: WeightPrefetcher,
-        thread: ComputeThread,
-        stopwatch: Stopwatch,
-    ) -> None:
-        self._spec = spec
-        self._reporter = reporter
-        self._table = table
-        self._prefetcher = prefetcher
-        self._thread = thread
-        self._stopwatch = stopwatch
+    def __post_init__(self) -> None:
+        spec = self.spec
         self._downpour: Downpour | None = None
         if spec.pull_every is not None:
             self._downpour = Downpour(
-                prefetcher, spec.local_steps, spec.pull_every, self._train_locally
+                self.prefetcher, spec.local_steps, spec.pull_every, self._train_locally
             )
-        # Not with local steps: weights that lack our last push would repeat it.
+        # Local steps rule out prefetching: from weights that lack its last push, a worker would
+        # compute that push again.
         self._prefetches = spec.local_optimizer is None and self._downpour is None
-        self._overlaps = self._prefetches and (
-            spec.table.consistency == "asp" or spec.staleness > 0
-        )
+        allows_stale = spec.table.consistency == "asp" or spec.staleness > 0
+        self._overlaps = self._prefetches and allows_stale
         self._buffers: dict[int, Floats] = {}
         self._pushing = False
         self._push_timeout: asyncio.Timeout | None = None
@@ -105,7 +79,7 @@ class RangeTrainer:
         self._leaving = True
         if self._push_timeout is not None:
             now = asyncio.get_running_loop().time()
-            self._push_timeout.reschedule(now + self._spec.timeout)
+            self._push_timeout.reschedule(now + self.spec.timeout)
 
     async def train(self, work: TrainRange, group: asyncio.TaskGroup) -> None:
         """Train on a range, and on those that the scheduler reserves for this worker meanwhile.
@@ -119,7 +93,7 @@ class RangeTrainer:
         Raises:
             ParamserverError: A pull, push or report failed.
         """
-        self._stopwatch.start()
+        self.stopwatch.start()
         queue = deque(minibatches(work, work.step))
         current = queue.popleft()
         computing = asyncio.create_task(self._compute(current, group))
@@ -130,15 +104,15 @@ class RangeTrainer:
                 update = await computing
                 span = current.span
                 where = f"positions {span.start} to {span.stop} of epoch {current.work.epoch}"
-                if not self._thread.check_finite(update.result, where):
+                if not self.thread.check_finite(update.result, where):
                     return
                 if ahead := self._overlaps and bool(queue) and not self._leaving:
                     computing = asyncio.create_task(self._compute(queue[0], group))
                 if not await self._push(current, update) or not queue:
                     return
                 current = queue.popleft()
-                if ahead and self._prefetcher.iteration == current.step:
-                    self._prefetcher.prefetch(group, current.step + 1)
+                if ahead and self.prefetcher.iteration == current.step:
+                    self.prefetcher.prefetch(group, current.step + 1)
                 if not await self._report(current, queue) or self._leaving:
                     return
                 if not ahead:
@@ -146,26 +120,26 @@ class RangeTrainer:
         finally:
             if not computing.done():  # its examples stay with the assignment, and were never pushed
                 await cancel_and_wait(computing)
-                self._prefetcher.stop()
+                self.prefetcher.stop()
             if not computing.cancelled():
                 computing.exception()  # the error of a discarded minibatch does not matter
 
     async def _report(self, current: Minibatch, queue: deque[Minibatch]) -> bool:
         """Report, and ask for more if ``current`` is the last minibatch; False if it was revoked."""
         reserve = self._overlaps and not queue and not self._leaving
-        reply = await self._reporter.report(wants_work=False, reserve=reserve)
+        reply = await self.reporter.report(wants_work=False, reserve=reserve)
         if isinstance(reply, TrainRange):
             queue.extend(minibatches(reply, current.step + 1))
         return not (isinstance(reply, Ack) and reply.revoked)
 
     async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> Update:
         """Wait for a minibatch's weights, and compute its push into the buffer that is free."""
-        (work, span, step), prefetcher = minibatch, self._prefetcher
+        (work, span, step), prefetcher = minibatch, self.prefetcher
         index = step % 2 if self._overlaps else 0
         if index not in self._buffers:
-            self._buffers[index] = aligned(self._spec.table.size)
+            self._buffers[index] = aligned(self.spec.table.size)
         out = self._buffers[index]
-        size = max(work.batch_size // self._spec.local_steps, 1)
+        size = max(work.batch_size // self.spec.local_steps, 1)
         batches = [Span(at, min(at + size, span.stop)) for at in range(span.start, span.stop, size)]
         rows: Rows = ()
         if self._downpour is not None:
@@ -176,40 +150,34 @@ class RangeTrainer:
                 prefetcher.prefetch(group, step + 1)
             updates = int(prefetcher.front.versions.min())
             call = None
-            if self._spec.table.rows:
-                with self._stopwatch.measure("network"):
-                    call = await self._thread.pull_rows("train", work.epoch, span, None)
-            with self._stopwatch.measure("compute"):
-                result, rows = await self._thread.train(
-                    prefetcher.weights(),
-                    work.epoch,
-                    span,
-                    batches,
-                    updates,
-                    out,
-                    work.learning_rate,
-                    call=call,
+            if self.spec.table.rows:
+                with self.stopwatch.measure("network"):
+                    call = await self.thread.pull_rows(Examples("train", work.epoch, span, None))
+            weights, rate = prefetcher.weights(), work.learning_rate
+            with self.stopwatch.measure("compute"):
+                result, rows = await self.thread.train(
+                    weights, work.epoch, span, batches, updates, out, rate, call=call
                 )
-        result = await self._thread.verified(result, out)
+        result = await self.thread.verified(result, out)
         values: Floats | Encoded = out
-        if self._spec.table.compression is not None and result.finite:
-            with self._stopwatch.measure("network"):
-                values = await self._thread.run(self._table.encode, out)
+        if self.spec.table.compression is not None and result.finite:
+            with self.stopwatch.measure("network"):
+                values = await self.thread.run(self.table.encode, out)
         return Update(result, values, prefetcher.front.versions.tolist(), rows)
 
     async def _train_locally(self, *arguments: Any) -> StepResult:
-        with self._stopwatch.measure("compute"):
-            return await self._thread.train_locally(*arguments)
+        with self.stopwatch.measure("compute"):
+            return await self.thread.train_locally(*arguments)
 
     async def _push(self, minibatch: Minibatch, update: Update) -> bool:
         """Push an update and add it to the pending report; return False if it was refused."""
-        reporter, span = self._reporter, minibatch.span
+        reporter, span = self.reporter, minibatch.span
         self._pushing = True
         try:
-            with self._stopwatch.measure("network"):
+            with self.stopwatch.measure("network"):
                 outcome = await self._send(update, len(span), minibatch.work.learning_rate)
         except NonFinite as error:
-            reporter.pending.refused += 1
+            reporter.pending.count_pushes(refused=1)
             reporter.pending.non_finite_error = str(error)
             return False
         except BaseException:
@@ -221,7 +189,7 @@ class RangeTrainer:
         reporter.pending.pushed(outcome)
         reporter.pending.range_done(
             RangeDone(minibatch.work.assignment, span.stop, result.examples, dict(result.sums)),
-            self._table.router.entry.chain_version,
+            self.table.router.entry.chain_version,
         )
         return True
 
@@ -233,13 +201,13 @@ class RangeTrainer:
         """
         try:
             async with asyncio.timeout(None) as self._push_timeout:
-                return await self._table.push_checked(
+                return await self.table.push_checked(
                     update.values,
-                    scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
+                    scale=1.0 / examples if self.spec.mode == "gradient" else 1.0,
                     computed_from=update.versions,
                     rows=update.rows,
-                    learning_rate=self._spec.shard_rate(fixed_rate),
-                    timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
+                    learning_rate=self.spec.shard_rate(fixed_rate),
+                    timeout=self.spec.timeout if self._leaving else self.spec.recovery_timeout,
                 )
         except TimeoutError:
             raise DeadlineExceeded("a push timed out while this worker was leaving") from None

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from operator import add
 from typing import TypeVar
 
 from paramserver.base.clock import PauseAwareClock
@@ -53,7 +54,7 @@ TRANSIENT_ERRORS = (RequestFailed, NotReady, Moved, UnknownTable, Unsupported, W
 """Errors that a worker retries: a peer is down, or two peers briefly have different cluster maps."""
 
 
-@dataclass(slots=True)
+@dataclass
 class PendingReport:
     """The fields of the next `paramserver.scheduler.messages.Report`; ``measured`` is its body."""
 
@@ -65,11 +66,8 @@ class PendingReport:
     ranges: list[RangeDone] = field(default_factory=list)
     evaluated: list[RangeEvaluated] = field(default_factory=list)
     measured: bytes = b""
-    applied: int = 0
-    duplicate: int = 0
-    refused: int = 0
-    staleness: int = 0
-    slices: int = 0
+    pushes: PushCounts = field(default_factory=PushCounts)
+    versions: VersionStaleness = field(default_factory=VersionStaleness)
     seconds: TimeBreakdown = field(default_factory=TimeBreakdown)
     repeated: int = 0
     non_finite_error: str | None = None
@@ -95,14 +93,16 @@ class PendingReport:
 
     def pushed(self, result: PushResult) -> None:
         """Add the outcome and staleness of one push."""
-        if result.duplicate:
-            self.duplicate += 1
-        else:
-            self.applied += 1
-        self.staleness += result.staleness
-        self.slices += result.slices
+        self.count_pushes(applied=not result.duplicate, duplicate=bool(result.duplicate))
+        total, slices = self.versions
+        self.versions = VersionStaleness(total + result.staleness, slices + result.slices)
+
+    def count_pushes(self, *, applied: int = 0, duplicate: int = 0, refused: int = 0) -> None:
+        """Add to the numbers of pushes by outcome."""
+        self.pushes = PushCounts(*map(add, self.pushes, (applied, duplicate, refused)))
 
 
+@dataclass(eq=False, repr=False)
 class Reporter:
     """Talks to a run's scheduler on behalf of one incarnation of a worker.
 
@@ -121,34 +121,23 @@ class Reporter:
         has_reported_work: True once the scheduler has acknowledged completed work.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        me: PeerId,
-        device: str,
-        kind: str,
-        fingerprint: str,
-        pool: ConnectionPool,
-        run_address: Callable[[], str],
-    ) -> None:
-        self._spec = spec
-        self._me = me
-        self.device = device
-        self._kind = kind
-        self._fingerprint = fingerprint
-        self._pool = pool
-        self._run_address = run_address
+    spec: RunSpec
+    me: PeerId
+    device: str
+    kind: str
+    fingerprint: str
+    pool: ConnectionPool
+    run_address: Callable[[], str]
+
+    def __post_init__(self) -> None:
         self.pending = PendingReport()
         self.activity: str | None = None
         self.has_reported_work = False
         now = asyncio.get_running_loop().time()
-        self._clock = PauseAwareClock(now, 2 * spec.timeout)
+        self._clock = PauseAwareClock(now, 2 * self.spec.timeout)
         self._last_reply = now
         self._unacked: list[tuple[Report, bytes]] = []
         self._reports = 0
-
-    def __repr__(self) -> str:
-        return f"<Reporter of {self._me}, {self._reports} reports, {len(self._unacked)} unacknowledged>"
 
     @property
     def seconds_since_reply(self) -> float:
@@ -175,36 +164,22 @@ class Reporter:
             Evicted: This incarnation was evicted.
             ParamserverError: The scheduler rejected the report.
         """
-        done, self.pending = self.pending, PendingReport()
+        results, self.pending = vars(self.pending), PendingReport()
+        body = results.pop("measured")
         self._reports += 1
         report = Report(
-            run=self._spec.name,
-            worker=self._me.name,
-            incarnation=self._me.incarnation,
+            run=self.spec.name,
+            worker=self.me.name,
+            incarnation=self.me.incarnation,
             device=self.device,
-            data=self._fingerprint,
+            data=self.fingerprint,
             wants_work=wants_work,
             reserve=reserve,
             number=self._reports,
-            initialized=done.initialized,
-            microbatches=done.microbatches,
-            progress=done.progress,
-            speed=done.speed,
-            ranges=done.ranges,
-            evaluated=done.evaluated,
-            pushes=PushCounts(done.applied, done.duplicate, done.refused),
-            versions=VersionStaleness(done.staleness, done.slices),
-            seconds=done.seconds,
-            repeated=done.repeated,
-            non_finite_error=done.non_finite_error,
-            transient_error=done.transient_error,
-            fatal_error=done.fatal_error,
-            full_shard=done.full_shard,
-            kind=self._kind,
-            chain_version=done.chain_version,
-            sync=done.sync,
+            kind=self.kind,
+            **results,
         )
-        self._unacked.append((report, done.measured))
+        self._unacked.append((report, body))
         while True:
             report, body = self._unacked[0]
             last = len(self._unacked) == 1
@@ -222,6 +197,23 @@ class Reporter:
             if last:
                 return reply
 
+    async def report_in_background(self) -> Ack | SyncState | Work | None:
+        """Send the pending report while training continues, even if the scheduler is failing over.
+
+        Returns:
+            The reply, or None after a transient error. The next call sends that report again.
+
+        Raises:
+            ParamserverError: The error is permanent, or has lasted ``recovery_timeout`` seconds.
+        """
+        try:
+            return await self.report(wants_work=False)
+        except TRANSIENT_ERRORS as error:
+            if self.seconds_since_reply > self.spec.recovery_timeout:
+                raise
+            log.debug("a report failed and will be sent again: %s", error)
+            return None
+
     def set_activity(self, activity: str) -> None:
         """Set what heartbeats say that this worker is preparing; may be called from any thread."""
         self.activity = activity
@@ -235,14 +227,14 @@ class Reporter:
             transferred: Returns a byte count that grows while the worker's own pulls, pushes and
                 downloads make progress. Other traffic of its peer would hide a hung device.
         """
-        delay = interval = self._spec.heartbeat_interval
+        delay = interval = self.spec.heartbeat_interval
         progress = transferred()
         while True:
             await asyncio.sleep(delay)
             transferring, progress = transferred() > progress, transferred()
             try:
                 await self._request(
-                    Heartbeat(self._spec.name, *self._me, self.activity, transferring)
+                    Heartbeat(self.spec.name, *self.me, self.activity, transferring)
                 )
                 delay = interval
             except (RequestFailed, NotReady) as error:
@@ -270,32 +262,24 @@ class Reporter:
     async def leave(self) -> None:
         """Send the pending report, then leave the run."""
         await self.report(wants_work=False)
-        await self._request(
-            Leave(run=self._spec.name, worker=self._me.name, incarnation=self._me.incarnation)
-        )
+        await self._request(Leave(self.spec.name, *self.me))
 
     async def wait_for_pull_permit(self, iteration: int) -> int:
         """Wait until SSP allows a pull for ``iteration``; return the minimum chain version to
         pull from.
         """
-        ask = RequestPull(
-            run=self._spec.name,
-            worker=self._me.name,
-            incarnation=self._me.incarnation,
-            step=iteration,
-        )
         while True:
-            reply = await self._request(ask)
+            reply = await self._request(RequestPull(self.spec.name, *self.me, iteration))
             if reply.ready:
                 return reply.chain_version
 
     async def _request(self, message: RequestMessage[A], body: bytes = b"") -> A:
-        reply = await self._pool.request(
-            self._run_address(),
+        reply = await self.pool.request(
+            self.run_address(),
             message,
             [body] if body else (),
-            timeout=self._spec.timeout,
-            attempt=self._spec.attempt,
+            timeout=self.spec.timeout,
+            attempt=self.spec.attempt,
         )
         self._last_reply = self._clock.read(asyncio.get_running_loop().time())
         return reply

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import POLL_INTERVAL
@@ -295,17 +296,14 @@ class WorkerRole:
                 self._thread, self._backend.build, spec, reporter.set_activity, blobs
             )
         except Exception as error:  # a run's recipe is untrusted input and must not end this peer
-            if self._opening.exception() is error:
-                return None  # `run` raises it
-            await _decline(spec, reporter, error)
+            if self._opening.exception() is not error:  # `run` raises the error of the device
+                await _decline(spec, reporter, error)
             return None
         finally:
             await cancel_and_wait(heartbeats)
 
     def _reporter(self, me: PeerId, peer: PeerContext, spec: RunSpec, fingerprint: str) -> Reporter:
-        def address() -> str:
-            return peer.runs.address(spec.name)
-
+        address = partial(peer.runs.address, spec.name)
         return Reporter(spec, me, self.device, self._backend.kind, fingerprint, peer.pool, address)
 
     async def _train(self, worker: RunWorker) -> str:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from importlib.metadata import PackageNotFoundError, version
+from itertools import groupby
 
 from paramserver.errors import NotReady
+from paramserver.monitor.doctor.checks.versions import installed
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.probe_process import start_probe
 from paramserver_kernels.device.discovery import INSTALL_HINT, pocl_wheel_unavailable
@@ -74,11 +75,7 @@ def no_device_hint() -> str:
             f"OCL_ICD_VENDORS is {vendors!r}, which restricts the driver search: "
             f"unset it, or {INSTALL_HINT}"
         )
-    try:
-        version("pyopencl")
-    except PackageNotFoundError:
-        return f"pyopencl is not installed: {INSTALL_HINT}"
-    return INSTALL_HINT
+    return INSTALL_HINT if installed("pyopencl") else f"pyopencl is not installed: {INSTALL_HINT}"
 
 
 async def _report_default_device(findings: Findings) -> None:
@@ -132,15 +129,10 @@ async def _check_device(findings: Findings, select: str, name: str) -> list[str]
 def measurement_rows(measurements: Sequence[Measurement]) -> list[list[str]]:
     """Return table rows with a header: family, case, and one column per unit."""
     rows = [["family", "case", *UNITS]]
-    family = ""
-    for measurement in measurements:
-        cells = [
-            format_number(measurement.value) if measurement.unit == unit else "" for unit in UNITS
-        ]
-        rows.append(
-            [measurement.family if measurement.family != family else "", measurement.case, *cells]
-        )
-        family = measurement.family
+    for family, group in groupby(measurements, lambda one: one.family):
+        for index, one in enumerate(group):
+            cells = [format_number(one.value) if one.unit == unit else "" for unit in UNITS]
+            rows.append(["" if index else family, one.case, *cells])
     return rows
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import statistics
 from collections.abc import Callable
 
 from paramserver.errors import NotReady
@@ -58,7 +58,7 @@ async def _tune(findings: Findings, select: str) -> None:
     if "error" in message:
         findings.problem(message["error"])
     elif ratios:
-        mean = math.exp(sum(map(math.log, ratios)) / len(ratios))
+        mean = statistics.geometric_mean(ratios)
         findings.ok(f"{len(rows)} of {len(ratios)} shape classes improved; mean speedup {mean:.3f}")
     else:
         findings.note("nothing to tune on this device")

@@ -33,11 +33,9 @@ def machine() -> str:
 def check_versions(findings: Findings) -> None:
     """Report all versions, and the packages that are missing."""
     rows = [["Python", platform.python_version(), machine()], ["paramserver", __version__, ""]]
-    rows += [[name, installed(name) or "-", ""] for name in REQUIRED]
-    rows += [
-        [name, installed(name) or "-", "" if installed(name) else without]
-        for name, without in OPTIONAL.items()
-    ]
+    for name in (*REQUIRED, *OPTIONAL):
+        found = installed(name)
+        rows.append([name, found or "-", "" if found else OPTIONAL.get(name, "")])
     findings.table(rows, "<<<")
     missing = [name for name in REQUIRED if installed(name) is None]
     if missing:

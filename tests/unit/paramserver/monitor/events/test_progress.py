@@ -16,8 +16,8 @@ from paramserver.monitor.events.progress_bar import TerminalProgress, _Content
 from paramserver.monitor.events.progress_lines import (
     ProgressLines,
     ProgressMode,
-    RowProgress,
     open_progress,
+    with_row_progress,
 )
 from paramserver.training.events import EventStream
 from paramserver.training.result import Result
@@ -92,10 +92,10 @@ def test_epochs_that_ended_during_an_outage_are_printed() -> None:
     assert [line.split()[1] for line in lines[1:]] == ["1/30", "2/30", "3/30", "4/30"]
 
 
-def test_row_progress_estimates_the_remaining_time() -> None:
-    progress = RowProgress(40_000, 100.0)
-    lines = [progress.update(10_000 * quarter, 100.0 + 4.0 * quarter) for quarter in range(1, 5)]
-    assert lines == [None, "20,000 of 40,000 rows done, about 8 s left", None, None]
+def test_row_progress_estimates_the_remaining_time(capsys: pytest.CaptureFixture[str]) -> None:
+    batches, times = [10_000] * 4, iter([100.0, 104.0, 108.0, 112.0, 116.0])
+    assert [*with_row_progress(batches, 40_000, int, times.__next__)] == batches
+    assert capsys.readouterr().err == "20,000 of 40,000 rows done, about 8 s left\n"
 
 
 @pytest.mark.parametrize("steps", [1, 10**6, 10**9])

@@ -1,0 +1,36 @@
+"""The base class of a worker's training loops: BSP, SSP and ASP, and DiLoCo."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paramserver.config.spec.run import RunSpec
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.prefetch import WeightPrefetcher
+from paramserver.training.worker.reporter import Reporter
+from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.training.worker.table import WorkerTable
+
+
+@dataclass(eq=False, repr=False)
+class Trainer:
+    """The components that the training loops of one incarnation of a worker share.
+
+    Attributes:
+        spec: The run's specification.
+        reporter: The client of the run's scheduler.
+        table: The client of the run's weights.
+        prefetcher: Pulls and holds the weights. In SSP it respects the staleness bound.
+        thread: Does the numerical work.
+        stopwatch: Records how the worker spends its time.
+    """
+
+    spec: RunSpec
+    reporter: Reporter
+    table: WorkerTable
+    prefetcher: WeightPrefetcher
+    thread: ComputeThread
+    stopwatch: Stopwatch
+
+    def __post_init__(self) -> None:
+        """Set up the loop's own state. The generated ``__init__`` calls a subclass's override."""
