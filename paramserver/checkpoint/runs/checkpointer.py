@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -87,6 +87,7 @@ class Snapshot:
     rows: PinnedRows | None = None
 
 
+@dataclass(eq=False, repr=False)
 class Checkpointer:
     """Takes, writes and restores the snapshots of one run, one at a time.
 
@@ -100,29 +101,19 @@ class Checkpointer:
         keep: The number of checkpoints to keep.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        pool: ConnectionPool,
-        client: SnapshotClient,
-        run_address: Callable[[], str],
-        parent: Path,
-        write_model: Callable[[Path, Snapshot], None],
-        *,
-        keep: int,
-    ) -> None:
-        self._spec = spec
-        self._pool = pool
-        self._client = client
-        self._run_address = run_address
-        self._parent = parent
-        self._write_model = write_model
-        self._keep = keep
-        self._ahead = MIN_STEPS_AHEAD
+    spec: RunSpec
+    pool: ConnectionPool
+    client: SnapshotClient
+    run_address: Callable[[], str]
+    parent: Path
+    write_model: Callable[[Path, Snapshot], None]
+    keep: int
+
+    _ahead: int = field(default=MIN_STEPS_AHEAD, init=False)
 
     async def take_snapshot(self, rows: PinnedRows | None = None) -> Snapshot:
         """Take a snapshot into this process's memory, and pin any ``rows``; see `take_with`."""
-        return Snapshot(*await self.take_with(partial(self._client.snapshot, rows=rows)), rows)
+        return Snapshot(*await self.take_with(partial(self.client.snapshot, rows=rows)), rows)
 
     async def take_with(self, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
         """Take a consistent snapshot without pausing training.
@@ -143,15 +134,14 @@ class Checkpointer:
         inconsistent = failed = False
         for _ in range(MAX_ATTEMPTS):
             try:
-                reply = await self._request(TakeSnapshot(run=self._spec.name, ahead=self._ahead))
+                reply = await self._request(TakeSnapshot(run=self.spec.name, ahead=self._ahead))
                 if reply.state is not None:
                     snapshot = await self._snapshot_now(reply, take)
                     if snapshot is not None:
                         return snapshot
                     inconsistent = True
-                    await asyncio.sleep(
-                        RETRY_DELAY
-                    )  # pushes may be in flight, or a worker may return
+                    # Pushes may still be in flight, or a worker may return to complete the step.
+                    await asyncio.sleep(RETRY_DELAY)
                     continue
                 assert reply.step is not None
                 snapshot = await self._snapshot_at(reply.step, take)
@@ -172,11 +162,11 @@ class Checkpointer:
                 continue
         if inconsistent:
             raise TryAgain(
-                f"cannot checkpoint run {self._spec.name}: the last step reached only some shards, "
+                f"cannot checkpoint run {self.spec.name}: the last step reached only some shards, "
                 "and no worker is left to repeat it; earlier checkpoints are kept"
             )
         raise TryAgain(
-            f"run {self._spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
+            f"run {self.spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
         )
 
     async def _snapshot_at(self, step: int, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
@@ -184,7 +174,7 @@ class Checkpointer:
 
         The scheduler reaches the step after the shards, so from then on their wait is bounded.
         """
-        now, timeout = asyncio.get_running_loop().time, self._spec.recovery_timeout
+        now, timeout = asyncio.get_running_loop().time, self.spec.recovery_timeout
         deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
 
         async def scheduler_state() -> dict[str, object]:
@@ -207,7 +197,7 @@ class Checkpointer:
         """
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
-        await self._client.router.wait_for_chain_version(now.chain_version)
+        await self.client.router.wait_for_chain_version(now.chain_version)
         table = await take(None)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
@@ -215,7 +205,7 @@ class Checkpointer:
         if len(steps) > 1 or min(steps) < now.step:
             return None
         updated = await self._request(
-            TakeSnapshot(run=self._spec.name, ahead=self._ahead, committed=min(steps))
+            TakeSnapshot(run=self.spec.name, ahead=self._ahead, committed=min(steps))
         )
         return (updated.state, table) if updated.state and {updated.step} == steps else None
 
@@ -232,13 +222,13 @@ class Checkpointer:
 
     async def _write_with_rows(self, snapshot: Snapshot, rows: PinnedRows) -> Path:
         run = partial(asyncio.get_running_loop().run_in_executor, None)
-        files = PartialCheckpoint(self._parent, self._spec, snapshot.run, snapshot.table)
+        files = PartialCheckpoint(self.parent, self.spec, snapshot.run, snapshot.table)
         model, state = files.directory / MODEL_FILE, files.directory / STATE_FILE
         while True:
             try:
-                if await run(files.begin, lambda path: self._write_model(path, snapshot)):
-                    await write_rows(rows, self._spec.table, model, model, state)
-                    await run(files.commit, self._keep)
+                if await run(files.begin, lambda path: self.write_model(path, snapshot)):
+                    await write_rows(rows, self.spec.table, model, model, state)
+                    await run(files.commit, self.keep)
                 return files.final
             except WRITE_ERRORS as error:
                 await run(files.make_room, error)
@@ -250,40 +240,40 @@ class Checkpointer:
         self, checkpoint: Checkpoint, table: TableState, rows: Sequence[RowSource]
     ) -> None:
         """Upload a checkpoint's table and rows, and resume the run from its state."""
-        await self._client.restore(table, rows, timeout=self._spec.recovery_timeout)
+        await self.client.restore(table, rows, timeout=self.spec.recovery_timeout)
         await self.resume(checkpoint, table.updates)
 
     async def resume(self, checkpoint: Checkpoint, updates: int) -> None:
         """Resume the run from a checkpoint's state, once the shards have its ``updates``."""
-        resume = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=updates)
-        await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)
+        resume = ResumeRun(run=self.spec.name, state=dict(checkpoint.run), updates=updates)
+        await self.pool.request(self.run_address(), resume, timeout=self.spec.timeout)
 
     async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
         """Start the run from the given weights (float32 [size]) and rows instead of random ones."""
-        table = TableState.empty(self._spec.table)
+        table = TableState.empty(self.spec.table)
         for array in table.arrays:
             array[...] = 0
         table.weights[...] = weights
-        sources = warm_rows(self._spec.table, rows)
-        await self._client.restore(table, sources, timeout=self._spec.recovery_timeout)
-        fresh = Run(self._spec, 0.0).progress(0.0)
-        resume = ResumeRun(run=self._spec.name, state=fresh, updates=0)
-        await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)
+        sources = warm_rows(self.spec.table, rows)
+        await self.client.restore(table, sources, timeout=self.spec.recovery_timeout)
+        fresh = Run(self.spec, 0.0).progress(0.0)
+        resume = ResumeRun(run=self.spec.name, state=fresh, updates=0)
+        await self.pool.request(self.run_address(), resume, timeout=self.spec.timeout)
 
     def _write(self, snapshot: Snapshot) -> Path:
         return write(
-            self._parent,
-            self._spec,
+            self.parent,
+            self.spec,
             snapshot.run,
             snapshot.table,
-            lambda path: self._write_model(path, snapshot),
-            keep=self._keep,
+            lambda path: self.write_model(path, snapshot),
+            keep=self.keep,
         )
 
     async def _scheduler_state_at(self, step: int) -> dict[str, object]:
         """Wait for the scheduler's state at the start of ``step``, as long as it responds."""
         while True:
-            reply = await self._request(AwaitSnapshot(run=self._spec.name, step=step))
+            reply = await self._request(AwaitSnapshot(run=self.spec.name, step=step))
             if reply.state is not None:
                 return reply.state
             if reply.unavailable:
@@ -292,11 +282,11 @@ class Checkpointer:
     async def _request(self, message: TakeSnapshot | AwaitSnapshot) -> SnapshotAt:
         """Send a request to the scheduler, retrying through failovers for the run's timeout."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._spec.timeout
+        deadline = loop.time() + self.spec.timeout
         while True:
             remaining = deadline - loop.time()
             try:
-                return await self._pool.request(self._run_address(), message, timeout=remaining)
+                return await self.pool.request(self.run_address(), message, timeout=remaining)
             except (RequestFailed, NotReady, Unsupported):
                 if deadline - loop.time() < 2 * RETRY_DELAY:
                     raise

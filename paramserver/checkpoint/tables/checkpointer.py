@@ -29,7 +29,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
 from paramserver.shard.messages import CheckpointStatus, CheckpointTable
 from paramserver.shard.store import SliceStore
 
@@ -84,6 +84,7 @@ class _Schedule:
         return self.failures > QUIET_FAILURES
 
 
+@dataclass(eq=False, repr=False)
 class TableCheckpointer:
     """Takes checkpoints periodically and on request. `run` must be running.
 
@@ -98,38 +99,26 @@ class TableCheckpointer:
         timeout: Request timeout in seconds.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        store: SliceStore,
-        pool: ConnectionPool,
-        view: MapView,
-        calls: StorageCalls,
-        leader: Callable[[], str | None],
-        *,
-        interval: float,
-        timeout: float,
-    ) -> None:
-        self._me = me
-        self._id = xxhash.xxh3_64_intdigest(repr(me).encode()) >> 1  # unique among all processes
-        self._store = store
-        self._pool = pool
-        self._view = view
-        self._calls = calls
-        self._leader = leader
-        self._interval = interval
-        self._timeout = timeout
+    me: PeerId
+    store: SliceStore
+    pool: ConnectionPool
+    view: MapView
+    calls: StorageCalls
+    leader: Callable[[], str | None]
+    interval: float
+    timeout: float
+
+    def __post_init__(self) -> None:
+        self.handlers = collect_handlers(self)
+        self._id = (
+            xxhash.xxh3_64_intdigest(repr(self.me).encode()) >> 1
+        )  # unique among all processes
         self._schedules: dict[str, _Schedule] = {}
         self._numbers = itertools.count(1)
         self._unreported: dict[str, tuple[int, float]] = {}
         self._changes = Notifier()
         self._dirty = False
-        view.changes.subscribe(self._apply_map)
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
+        self.view.changes.subscribe(self._apply_map)
 
     def problems(self) -> list[Problem]:
         """Return a problem for each table whose checkpoints are failing."""
@@ -144,10 +133,10 @@ class TableCheckpointer:
         ]
 
     def _apply_map(self) -> None:
-        cluster_map, previous = self._view.map, self._schedules
+        cluster_map, previous = self.view.map, self._schedules
         self._schedules = {}
         for name, entry in cluster_map.tables.items():
-            if entry.storage and cluster_map.members[entry.blocks[0].chain[0]].id == self._me:
+            if entry.storage and cluster_map.members[entry.blocks[0].chain[0]].id == self.me:
                 known = previous.get(name)
                 is_same = known is not None and known.attempt == entry.attempt
                 self._schedules[name] = previous[name] if is_same else _Schedule(entry.attempt, 0.0)
@@ -163,13 +152,13 @@ class TableCheckpointer:
         message = request.message
         schedule = self._schedules.get(message.table)
         if schedule is None or schedule.attempt != request.attempt:
-            raise Moved(f"{self._me.name} does not checkpoint table {message.table!r}")
+            raise Moved(f"{self.me.name} does not checkpoint table {message.table!r}")
         issuer, number = message.ticket or (None, 0)
         if issuer != self._id:
             number, schedule.leaving = next(self._numbers), message.leaving or schedule.leaving
         schedule.requested = max(schedule.requested, number)
         self._wake()
-        wait = min(message.wait, LONG_POLL_FRACTION * self._timeout)
+        wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
         await self._changes.until(lambda: schedule.ended > number, wait)
         if schedule.succeeded < number < schedule.ended and schedule.error is not None:
             raise schedule.error.copy()
@@ -195,33 +184,33 @@ class TableCheckpointer:
                         schedule.started = next(self._numbers)
                         leaving, schedule.leaving = schedule.leaving, None
                         group.create_task(self._take(name, schedule, leaving))
-                await self._changes.until(lambda: self._dirty, min(POLL_INTERVAL, self._interval))
+                await self._changes.until(lambda: self._dirty, min(POLL_INTERVAL, self.interval))
 
     def _is_set(self, name: str) -> bool:
         """Return True if this shard's slices of a table have weights."""
-        return all(s.current is not None for s in self._store.tables[name].slices.values())
+        return all(s.current is not None for s in self.store.tables[name].slices.values())
 
     async def _take(self, name: str, schedule: _Schedule, leaving: PeerId | None) -> None:
         now = asyncio.get_running_loop().time
         started, taken = now(), time.time()
         try:
             if self._schedules.get(name) is not schedule:
-                raise Moved(f"{self._me.name} no longer checkpoints table {name!r}")
+                raise Moved(f"{self.me.name} no longer checkpoints table {name!r}")
             checkpoint = _Checkpoint(
-                self._pool, self._calls, self._view.map, name, leaving, self._timeout
+                self.pool, self.calls, self.view.map, name, leaving, self.timeout
             )
             await checkpoint.take(schedule, f"{self._id:x}-{schedule.started}", taken)
         except ParamserverError as error:
             schedule.error, schedule.failures = error.copy(), schedule.failures + 1
             delay = POLL_INTERVAL * 2 ** min(schedule.failures - 1, 20)
-            schedule.due = now() + min(delay, self._interval)
+            schedule.due = now() + min(delay, self.interval)
             level = logging.WARNING if schedule.is_failing else logging.DEBUG
             log.log(level, "cannot checkpoint table %s: %s", name, error)
         else:
             schedule.succeeded, schedule.failures = schedule.started, 0
             if leaving is not None:
                 schedule.saved = schedule.started
-            schedule.due = started + self._interval
+            schedule.due = started + self.interval
             self._unreported[name] = schedule.attempt, taken
         schedule.ended = schedule.started
         self._wake()
@@ -230,12 +219,12 @@ class TableCheckpointer:
         """Have the times of checkpoints recorded in the map, in at most one write per second."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            if not self._unreported or (leader := self._leader()) is None:
+            if not self._unreported or (leader := self.leader()) is None:
                 continue
             tables, self._unreported = self._unreported, {}
             message = ReportCheckpoints([(name, *rest) for name, rest in tables.items()])
             try:
-                await self._pool.request(leader, message, timeout=self._timeout)
+                await self.pool.request(leader, message, timeout=self.timeout)
             except ParamserverError as error:
                 log.debug("cannot report checkpoints to the leader: %s", error)
                 self._unreported = tables | self._unreported

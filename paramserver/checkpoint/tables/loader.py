@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
 from paramserver.base.waiting import gather_or_cancel
@@ -26,7 +27,7 @@ from paramserver.checkpoint.tables.transfer import restore_slice
 from paramserver.cluster.map import TableStorage
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
 from paramserver.shard.applier import Applier
 from paramserver.shard.messages import CountUnloaded, SlicesLeft
 from paramserver.shard.pinning import weights_of
@@ -40,6 +41,7 @@ MAX_ERRORS = 10
 """The number of unreadable tables that a reply describes."""
 
 
+@dataclass(eq=False, repr=False)
 class SliceLoader:
     """Loads tables and runs, and gives the leader and drivers access to the storage.
 
@@ -53,28 +55,18 @@ class SliceLoader:
         timeout: ``cluster.timeout`` in seconds.
     """
 
-    def __init__(
-        self,
-        store: SliceStore,
-        applier: Applier,
-        view: MapView,
-        calls: StorageCalls,
-        *,
-        timeout: float,
-    ) -> None:
-        self._store = store
-        self._applier = applier
-        self._view = view
-        self._calls = calls
-        self._wait = LONG_POLL_FRACTION * timeout
+    store: SliceStore
+    applier: Applier
+    view: MapView
+    calls: StorageCalls
+    timeout: float
+
+    def __post_init__(self) -> None:
+        self.handlers = collect_handlers(self)
+        self._wait = LONG_POLL_FRACTION * self.timeout
         self._loading: set[ShardTable] = set()
         self._reading: set[Slice] = set()  # of runs
         self._group: asyncio.TaskGroup | None = None
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
 
     async def run(self) -> None:
         """Load every slice that becomes this shard's without weights, until cancelled."""
@@ -82,7 +74,7 @@ class SliceLoader:
             self._group = group
             try:
                 while True:
-                    await self._view.changes.until(lambda: bool(self._waiting()), POLL_INTERVAL)
+                    await self.view.changes.until(lambda: bool(self._waiting()), POLL_INTERVAL)
                     for table in self._waiting():
                         self._loading.add(table)
                         group.create_task(self._load_until_done(table))
@@ -90,16 +82,16 @@ class SliceLoader:
                 self._group = None
 
     def _waiting(self) -> list[ShardTable]:
-        return [t for t in self._store.tables.values() if t not in self._loading and _unloaded(t)]
+        return [t for t in self.store.tables.values() if t not in self._loading and _unloaded(t)]
 
     async def _load_until_done(self, table: ShardTable) -> None:
-        while self._store.tables.get(table.name) is table and _unloaded(table):
-            stored = self._view.map.tables[table.name].storage
+        while self.store.tables.get(table.name) is table and _unloaded(table):
+            stored = self.view.map.tables[table.name].storage
             assert stored is not None
             try:
                 await self._load(table, stored)
             except ParamserverError as error:
-                is_current = self._store.tables.get(table.name) is table
+                is_current = self.store.tables.get(table.name) is table
                 if is_current and str(error) != str(table.restore_error):
                     log.warning("cannot restore table %s: %s", table.name, error)
                 table.restore_error = error.copy()
@@ -108,8 +100,8 @@ class SliceLoader:
         self._loading.remove(table)
 
     async def _load(self, table: ShardTable, stored: TableStorage) -> None:
-        table_log = self._calls.log(stored.folder)
-        _, position, manifest = await self._calls.run(table_log.open, stored.segment)
+        table_log = self.calls.log(stored.folder)
+        _, position, manifest = await self.calls.run(table_log.open, stored.segment)
         # Other shards may have loaded a manifest that has been deleted since.
         if position is None or manifest is None or str(position) < (stored.restoring or ""):
             raise BadCheckpoint(
@@ -130,25 +122,25 @@ class SliceLoader:
         self, table: ShardTable, slice_: Slice, files: SliceFiles, checkpoint: str, file: SliceFile
     ) -> None:
         def is_wanted() -> bool:
-            is_current = self._store.tables.get(table.name) is table
+            is_current = self.store.tables.get(table.name) is table
             return is_current and table.holds(slice_) and _needs_loading(slice_)
 
-        if await restore_slice(self._calls, files, checkpoint, file, table, slice_, is_wanted):
+        if await restore_slice(self.calls, files, checkpoint, file, table, slice_, is_wanted):
             table.restore_error = None
-            self._applier.published.notify()
+            self.applier.published.notify()
 
     @handles(LoadSlices)
     async def _load_run(self, request: Request[LoadSlices]) -> Response:
-        message, published = request.message, self._applier.published
-        table, run = self._store.table(message.table), self._view.map.run_of(message.table)
+        message, published = request.message, self.applier.published
+        table, run = self.store.table(message.table), self.view.map.run_of(message.table)
         if request.attempt != table.attempt or run is None:
             raise WrongAttempt(f"table {table.name!r} has been replaced", attempt=table.attempt)
-        slices = self._store.find(table, message.slices)
+        slices = self.store.find(table, message.slices)
         if len(message.files) != len(slices):
             raise BadMessage(f"{len(message.files)} files for {len(slices)} slices")
         if self._group is None:
             raise NotReady("this shard is starting or exiting")
-        files = RunSlices(self._calls.storage, run.name)
+        files = RunSlices(self.calls.storage, run.name)
 
         async def load(slice_: Slice, file: SliceFile) -> None:
             try:
@@ -185,32 +177,32 @@ class SliceLoader:
     @handles(CheckSlices)
     async def _check(self, request: Request[CheckSlices]) -> Response:
         message = request.message
-        files = RunSlices(self._calls.storage, message.run)
-        if not await self._calls.run(files.is_complete, message.checkpoint, message.files):
+        files = RunSlices(self.calls.storage, message.run)
+        if not await self.calls.run(files.is_complete, message.checkpoint, message.files):
             raise files.not_shared()
         return Response(Acknowledged())
 
     @handles(ReadStoredWeights)
     async def _read_weights(self, request: Request[ReadStoredWeights]) -> Response:
         message = request.message
-        read = RunSlices(self._calls.storage, message.run).read_slice
-        snapshot = await self._calls.run(read, message.checkpoint, message.index, message.file)
+        read = RunSlices(self.calls.storage, message.run).read_slice
+        snapshot = await self.calls.run(read, message.checkpoint, message.index, message.file)
         return Response(Acknowledged(), [weights_of(snapshot).tobytes()])
 
     @handles(DeleteCheckpoints)
     async def _delete(self, request: Request[DeleteCheckpoints]) -> Response:
         message = request.message
-        files = RunSlices(self._calls.storage, message.run)
-        await self._calls.run(files.abandon, message.abandoned)
-        await self._calls.run(files.collect, message.tenure, message.step, set(message.keep))
+        files = RunSlices(self.calls.storage, message.run)
+        await self.calls.run(files.abandon, message.abandoned)
+        await self.calls.run(files.collect, message.tenure, message.step, set(message.keep))
         return Response(Acknowledged())
 
     @handles(CountUnloaded)
     def _count(self, request: Request[CountUnloaded]) -> Response:
-        table = self._store.table(request.message.table)
+        table = self.store.table(request.message.table)
         if request.attempt != table.attempt:
             raise WrongAttempt(f"table {table.name!r} has been replaced", attempt=table.attempt)
-        slices = self._store.find(table, request.message.slices)
+        slices = self.store.find(table, request.message.slices)
         unloaded = sum(map(_needs_loading, slices)) if table.restoring else 0
         if unloaded and table.restore_error is not None:
             raise table.restore_error.copy()
@@ -218,13 +210,13 @@ class SliceLoader:
 
     @handles(ListStoredTables)
     async def _list(self, request: Request[ListStoredTables]) -> Response:
-        in_use = {e.storage.folder for e in self._view.map.tables.values() if e.storage is not None}
-        tables, errors = await self._calls.run(list_tables, self._calls.storage, in_use)
+        in_use = {e.storage.folder for e in self.view.map.tables.values() if e.storage is not None}
+        tables, errors = await self.calls.run(list_tables, self.calls.storage, in_use)
         return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS]))
 
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:
-        await self._calls.run(self._calls.log(request.message.folder).drop)
+        await self.calls.run(self.calls.log(request.message.folder).drop)
         return Response(Acknowledged())
 
 

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.identity import PeerId
@@ -37,11 +38,12 @@ from paramserver.cluster.messages import Problem, StoredTable
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
 
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class Restorer:
     """Restores tables after a restart of the cluster, and after the loss of all replicas of a slice.
 
@@ -55,19 +57,14 @@ class Restorer:
         config: The timeouts.
     """
 
-    def __init__(
-        self,
-        leader: Leader,
-        coordinator: Coordinator,
-        pool: ConnectionPool,
-        view: MapView,
-        config: ClusterConfig,
-    ) -> None:
-        self._leader = leader
-        self._coordinator = coordinator
-        self._pool = pool
-        self._view = view
-        self._config = config
+    leader: Leader
+    coordinator: Coordinator
+    pool: ConnectionPool
+    view: MapView
+    config: ClusterConfig
+
+    def __post_init__(self) -> None:
+        self.handlers = collect_handlers(self)
         self._now = asyncio.get_running_loop().time
         self._awake = PauseAwareClock(self._now(), MAX_POLL_GAP)
         self._absent_since: dict[Member, float] = {}
@@ -76,18 +73,13 @@ class Restorer:
         self._said: list[str] = []
         self._turn = 0
 
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
-
     def problems(self) -> list[Problem]:
         """Return why this leader cannot restore tables, if it cannot."""
         return [Problem(kind="restore_failed", message=text, peers=[]) for text in self._said]
 
     @handles(ReportCheckpoints)
     async def _record(self, request: Request[ReportCheckpoints]) -> Response:
-        await self._leader.update_map(lambda v: with_checkpoints(v.map, request.message.tables))
+        await self.leader.update_map(lambda v: with_checkpoints(v.map, request.message.tables))
         return Response(Acknowledged())
 
     async def drop_checkpoints(self, name: str, attempt: int) -> None:
@@ -96,23 +88,23 @@ class Restorer:
         Raises:
             NotReady, RequestFailed: No shard could delete them.
         """
-        view = await self._leader.read_view()
+        view = await self.leader.read_view()
         entry, shards = view.map.tables.get(name), storage_shards(view)
         if entry is None or entry.attempt != attempt or entry.storage is None:
             return
         if not shards:
             raise NotReady(f"cannot drop table {name!r}: no shard has cluster.storage")
         self._turn += 1
-        await self._pool.request(
+        await self.pool.request(
             shards[self._turn % len(shards)].address,
             DropStoredTable(entry.storage.folder),
-            timeout=self._config.timeout,
+            timeout=self.config.timeout,
         )
 
     async def run(self) -> None:
         """Restore tables whenever this peer is the leader, until cancelled."""
         while True:
-            if self._leader.leads and self._shards():
+            if self.leader.leads and self._shards():
                 try:
                     await self._restore()
                 except StorageFailed as error:
@@ -121,28 +113,28 @@ class Restorer:
                     log.debug("cannot restore tables yet: %s", error)
                 except ParamserverError as error:
                     self._say([f"cannot restore tables: {error}"])
-                await asyncio.sleep(POLL_INTERVAL if self._view.map.restored else POLL_INTERVAL / 4)
+                await asyncio.sleep(POLL_INTERVAL if self.view.map.restored else POLL_INTERVAL / 4)
             else:
                 self._absent_since, self._waiting, self._said = {}, None, []
-                await self._coordinator.changes.until(
-                    lambda: self._leader.leads and bool(self._shards()), POLL_INTERVAL
+                await self.coordinator.changes.until(
+                    lambda: self.leader.leads and bool(self._shards()), POLL_INTERVAL
                 )
 
     def _shards(self) -> dict[PeerId, str]:
-        members = self._coordinator.members.current.values()
+        members = self.coordinator.members.current.values()
         return {m.id: m.address for m in members if m.storage and not m.leaving}
 
     async def _restore(self) -> None:
-        before = self._view.map
+        before = self.view.map
         lost = await self._lost_tables(before)
         if (before.restored and not lost) or not (shards := self._shards()):
             self._waiting, self._said = None, []
             return
         self._turn += 1
-        stored = await self._pool.request(
+        stored = await self.pool.request(
             sorted(shards.values())[self._turn % len(shards)],
             ListStoredTables(),
-            timeout=self._config.recovery_timeout,
+            timeout=self.config.recovery_timeout,
         )
         tables = tables_to_restore(before, stored.tables, lost)
         problems = [f"cannot restore a table: {error}" for error in stored.errors]
@@ -156,7 +148,7 @@ class Restorer:
         self._say(problems)
         if self._awaits_shards(tables):
             return
-        await self._leader.update_map(
+        await self.leader.update_map(
             lambda view: restore_tables(view, before, tables, complete=not problems)
         )
         self._waiting = None
@@ -168,16 +160,16 @@ class Restorer:
                 time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(table.time)),
                 ": all replicas of some slices were lost" if name in lost else "",
             )
-        await self._view.changes.until(lambda: self._view.map is not before, POLL_INTERVAL)
+        await self.view.changes.until(lambda: self.view.map is not before, POLL_INTERVAL)
         if problems:
-            await asyncio.sleep(self._config.timeout)
+            await asyncio.sleep(self.config.timeout)
 
     def _awaits_shards(self, tables: Mapping[str, StoredTable]) -> bool:
         """Return True while more shards may join: the first ones may be too small for the tables."""
         shards, wanted = self._shards(), max((t.shards for t in tables.values()), default=0)
         if len(shards) >= wanted:
             return False
-        delay = self._config.restore_delay
+        delay = self.config.restore_delay
         if self._waiting is None or shards.keys() - self._waiting[1]:
             self._waiting = self._now(), set(shards)
             missing = pluralize(wanted - len(shards), "more shard")
@@ -187,7 +179,7 @@ class Restorer:
     async def _lost_tables(self, cluster_map: ClusterMap) -> set[str]:
         """Return the durable tables that have a chain whose members are all gone for good."""
         self._unsaved &= {(name, entry.attempt) for name, entry in cluster_map.tables.items()}
-        registered = {member.id for member in self._coordinator.members.current.values()}
+        registered = {member.id for member in self.coordinator.members.current.values()}
         chains = [
             (name, members)
             for name, members in absent_chains(cluster_map, registered)
@@ -207,13 +199,13 @@ class Restorer:
 
         One that is merely frozen or cut off may come back with pushes that no checkpoint has.
         """
-        successor = self._coordinator.members.current.get(member.name)
+        successor = self.coordinator.members.current.get(member.name)
         if successor is not None and successor.id != member.id:
             return True
-        if absent_for > self._config.recovery_timeout and self._coordinator.quiesced:
+        if absent_for > self.config.recovery_timeout and self.coordinator.quiesced:
             return True
         try:
-            remote = (await self._pool.connection(member.address, PROBE_TIMEOUT)).remote
+            remote = (await self.pool.connection(member.address, PROBE_TIMEOUT)).remote
         except ParamserverError as error:
             return isinstance(error.__cause__, ConnectionRefusedError)
         return (remote.name, remote.incarnation) != member.id

@@ -28,7 +28,7 @@ from paramserver.checkpoint.tables.runs import RunSlices
 from paramserver.checkpoint.tables.transfer import write_snapshot
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc.requests import Request, Response, collect_handlers, handles
 from paramserver.shard.applier import Applier
 from paramserver.shard.memory import allocate_resident
 from paramserver.shard.messages import SlicesLeft
@@ -71,6 +71,7 @@ class _Pause:
     saved: LastCheckpoint | None = None
 
 
+@dataclass(eq=False, repr=False)
 class SliceWriter:
     """Serves the requests of `paramserver.checkpoint.tables.primaries`. `run` must be running.
 
@@ -85,33 +86,22 @@ class SliceWriter:
         shutting_down: Set to True to keep paused tables paused, whatever the map says.
     """
 
-    def __init__(
-        self,
-        store: SliceStore,
-        applier: Applier,
-        view: MapView,
-        calls: StorageCalls,
-        *,
-        timeout: float,
-    ) -> None:
-        self._store = store
-        self._applier = applier
-        self._view = view
-        self._calls = calls
-        self._timeout = timeout
-        self._wait = LONG_POLL_FRACTION * timeout
+    store: SliceStore
+    applier: Applier
+    view: MapView
+    calls: StorageCalls
+    timeout: float
+
+    def __post_init__(self) -> None:
+        self.handlers = collect_handlers(self)
+        self._wait = LONG_POLL_FRACTION * self.timeout
         self._sessions: dict[str, _Session] = {}
         self._tasks: dict[asyncio.Task[list[SliceFile] | ParamserverError], None] = {}
         self._pinned_at: WeakKeyDictionary[ShardTable, int] = WeakKeyDictionary()  # sum of updates
         self._reserved_at: WeakKeyDictionary[ShardTable, float] = WeakKeyDictionary()
         self._pauses: dict[str, _Pause] = {}
         self.shutting_down = False
-        view.changes.subscribe(self._apply_pauses)
-
-    @property
-    def handlers(self) -> dict[type, Handler]:
-        """This service's request handlers by message type."""
-        return collect_handlers(self)
+        self.view.changes.subscribe(self._apply_pauses)
 
     def is_saved(self, name: str) -> bool:
         """Return True if a table is paused, and the storage has all its acknowledged pushes."""
@@ -124,9 +114,9 @@ class SliceWriter:
             while True:
                 await asyncio.sleep(POLL_INTERVAL)
                 for name, session in [*self._sessions.items()]:
-                    if now() - session.seen > SESSION_TIMEOUTS * self._timeout:
+                    if now() - session.seen > SESSION_TIMEOUTS * self.timeout:
                         self._end(name)
-                self._free_reserves(now() - SESSION_TIMEOUTS * self._timeout)
+                self._free_reserves(now() - SESSION_TIMEOUTS * self.timeout)
         finally:
             for name in [*self._sessions]:
                 self._end(name)
@@ -145,7 +135,7 @@ class SliceWriter:
     @handles(ReserveBuffers)
     async def _reserve(self, request: Request[ReserveBuffers]) -> Response:
         """Allocate off the event loop what the first push after the pin would allocate on it."""
-        table, now = self._store.table(request.message.table), asyncio.get_running_loop().time
+        table, now = self.store.table(request.message.table), asyncio.get_running_loop().time
         slices, deadline = [*table.slices.values()], now() + self._wait
         updates = sum(slice_.n for slice_ in slices)
         if self._pinned_at.get(table, updates) == updates:  # idle, so probably no push will come
@@ -156,7 +146,7 @@ class SliceWriter:
             while len(reserve.get(slice_.size, ())) < wanted[slice_.size]:
                 if now() > deadline:
                     return Response(SlicesLeft(len(slices) - done))
-                array = await self._calls.run(allocate_resident, slice_.size)
+                array = await self.calls.run(allocate_resident, slice_.size)
                 reserve.setdefault(slice_.size, []).append(array)
                 self._reserved_at[table] = now()
         return Response(SlicesLeft(0))
@@ -164,21 +154,21 @@ class SliceWriter:
     @handles(PinSlices)
     async def _pin(self, request: Request[PinSlices]) -> Response:
         message, name = request.message, request.message.table
-        table = self._store.table(name)
-        stored, run = self._view.map.tables[name].storage, self._view.map.run_of(name)
+        table = self.store.table(name)
+        stored, run = self.view.map.tables[name].storage, self.view.map.run_of(name)
         if request.attempt == table.attempt and run is not None:
-            return await self._pin_run(request, table, RunSlices(self._calls.storage, run.name))
+            return await self._pin_run(request, table, RunSlices(self.calls.storage, run.name))
         if request.attempt != table.attempt or stored is None:
             raise WrongAttempt(f"table {name!r} has been replaced", attempt=table.attempt)
-        slices = self._store.find(table, message.slices)
+        slices = self.store.find(table, message.slices)
         if any(slice_.current is None for slice_ in slices):
             raise NotReady(f"table {name!r} has no weights yet")
         if message.leaving is not None:
             self._pause(name, table.attempt, message.leaving, message.catch_up)
             await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
             self._pause(name, table.attempt, message.leaving, 0)
-        work = PinWork(table, slices, self._applier.published.notify)
-        await self._begin(message.checkpoint, work, self._calls.log(stored.folder))
+        work = PinWork(table, slices, self.applier.published.notify)
+        await self._begin(message.checkpoint, work, self.calls.log(stored.folder))
         await self._confirm(request, work)
         return Response(PinSlicesReply(work.first))
 
@@ -186,8 +176,8 @@ class SliceWriter:
         self, request: Request[PinSlices], table: ShardTable, log: SliceFiles
     ) -> Response:
         """Pin a run's slices at the target, and wait a while for them to reach it."""
-        message, published = request.message, self._applier.published
-        slices = self._store.find(table, message.slices)
+        message, published = request.message, self.applier.published
+        slices = self.store.find(table, message.slices)
         session = self._sessions.get(table.name)
         work = session.work if session and session.checkpoint == message.checkpoint else None
         if not isinstance(work, PinAtWork) or work.slices != slices:
@@ -207,14 +197,14 @@ class SliceWriter:
         """Start a table's session, in place of an earlier one."""
         self._end(name := work.table.name)
         self._sessions[name] = _Session(checkpoint, work, log, asyncio.get_running_loop().time())
-        await self._applier.submit(work)
+        await self.applier.submit(work)
         self._pinned_at[work.table] = sum(work.first)
 
     async def _confirm(self, request: Request[PinSlices], work: PinWork) -> None:
         """Wait for the backups: a deposed primary lacks pushes that its successor acknowledged."""
         table = work.table
         if not await request.wait_until(
-            _confirmation(table, work), self._applier.published, self._wait, lambda: _sent(table)
+            _confirmation(table, work), self.applier.published, self._wait, lambda: _sent(table)
         ):
             raise _unconfirmed(table)
         self._session(table.name, request.message.checkpoint)
@@ -241,8 +231,8 @@ class SliceWriter:
         message, name = request.message, request.message.table
         if name in self._sessions and self._sessions[name].checkpoint == message.checkpoint:
             self._end(name)
-        if name in self._store.tables and name not in self._sessions:
-            self._free_reserve(self._store.tables[name])
+        if name in self.store.tables and name not in self._sessions:
+            self._free_reserve(self.store.tables[name])
         if message.last is not None:
             self._pause(name, request.attempt, message.last.leaving, 0, saved=message.last)
         return Response(Acknowledged())
@@ -272,7 +262,7 @@ class SliceWriter:
                 snapshot = work.take(slice_)
                 try:
                     files[slice_.index] = await write_snapshot(
-                        self._calls, session.log, folder, slice_.index, snapshot
+                        self.calls, session.log, folder, slice_.index, snapshot
                     )
                 finally:
                     snapshot.release()
@@ -306,7 +296,7 @@ class SliceWriter:
         """Wait for ``condition`` for as long as the count ``progress`` grows."""
         while True:
             before = progress()
-            if await self._applier.published.until(condition, self._wait):
+            if await self.applier.published.until(condition, self._wait):
                 return True
             if progress() == before:
                 return False
@@ -314,7 +304,7 @@ class SliceWriter:
     async def _poll(self, condition: Callable[[], bool], rounds: int = 50) -> None:
         """Wait briefly for a condition of which small pushes notify nobody."""
         for _ in range(rounds):
-            if await self._applier.published.until(condition, self._wait / rounds):
+            if await self.applier.published.until(condition, self._wait / rounds):
                 return
 
     # Pauses
@@ -328,7 +318,7 @@ class SliceWriter:
         *,
         saved: LastCheckpoint | None = None,
     ) -> None:
-        entry, pause = self._view.map.tables.get(name), self._pauses.get(name)
+        entry, pause = self.view.map.tables.get(name), self._pauses.get(name)
         if entry is None or entry.attempt != attempt:
             return
         if pause is None or pause.attempt != attempt:
@@ -339,7 +329,7 @@ class SliceWriter:
 
     def _apply_pauses(self) -> None:
         """Pause the tables, also newly promoted slices, until the leaving replicas are replaced."""
-        cluster_map = self._view.map
+        cluster_map = self.view.map
         for name, pause in [*self._pauses.items()]:
             entry = cluster_map.tables.get(name)
             is_current = entry is not None and entry.attempt == pause.attempt
@@ -352,7 +342,7 @@ class SliceWriter:
             ):
                 pause.saved = None
             holds = is_current and (self.shutting_down or bool(pause.leaving & replicas))
-            if (table := self._store.tables.get(name)) is not None:
+            if (table := self.store.tables.get(name)) is not None:
                 table.update_limit = (0 if pause.saved else pause.limit) if holds else None
             if not holds:
                 del self._pauses[name]

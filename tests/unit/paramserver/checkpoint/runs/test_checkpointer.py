@@ -83,9 +83,7 @@ class SlowCluster:
 def test_snapshot_waits_for_a_slow_step_and_a_slow_transfer() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         checkpointer = SlowCluster(shard_reaches_step=True).checkpointer()
-        snapshot = Snapshot(
-            *runner.run(checkpointer._snapshot_at(5, checkpointer._client.snapshot))
-        )
+        snapshot = Snapshot(*runner.run(checkpointer._snapshot_at(5, checkpointer.client.snapshot)))
     assert snapshot.table.versions.tolist() == [[5, 5]]
 
 
@@ -94,5 +92,5 @@ def test_snapshot_fails_if_the_shards_never_reach_the_step() -> None:
     """The primary may die with the last step's microbatches when no worker is left to resend them."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         with pytest.raises(NotReady, match="did not reach step 5"):
-            runner.run(checkpointer._snapshot_at(5, checkpointer._client.snapshot))
+            runner.run(checkpointer._snapshot_at(5, checkpointer.client.snapshot))
         assert HOUR < runner.get_loop().time() < HOUR + 3 * spec("bsp").recovery_timeout
