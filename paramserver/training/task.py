@@ -4,12 +4,10 @@ The driver and the worker loop see a model as one flat float32 vector, and a dat
 examples. A kind of model plugs in by implementing three protocols:
 
 - `Task`, on the driver: describes the run, and saves and loads model files. If the run has sparse
-tables,
-  it may also be a `SparseTask`.
+  tables, it may also be a `SparseTask`.
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates. If the run has sparse tables, it is
-also a
-  `SparseCompute`. If the run takes local steps, it is also a `LocalCompute`.
+  also a `SparseCompute`. If the run takes local steps, it is also a `LocalCompute`.
 
 Data travels as blobs, immutable files named by content hash: `Task.blobs` offers them, and each
 worker downloads those that it needs with a `BlobFetcher`.
@@ -71,7 +69,10 @@ FULL_BATCH = MicrobatchInfo()
 
 
 class RowGradient(NamedTuple):
-    """The gradient of some rows: ``ids``, int64 [n], which may repeat; ``values``, float32 [n, dim]."""
+    """The gradient of some rows of a sparse table.
+
+    The ``ids`` are int64 [n] and may repeat. The ``values`` are float32 [n, dim].
+    """
 
     ids: Ids
     values: Floats
@@ -193,7 +194,7 @@ class LocalSteps(NamedTuple):
 
 @runtime_checkable
 class LocalCompute(Protocol):
-    """What a `Compute` adds for the runs that take local steps, which is every mode but "gradient"."""
+    """The method that a `Compute` needs for local steps, which all modes except "gradient" take."""
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Take one optimizer step per minibatch, and write what `RunSpec.mode` asks for.
@@ -220,24 +221,26 @@ class LocalCompute(Protocol):
 class InPlaceCompute(LocalCompute, Protocol):
     """A `LocalCompute` for DiLoCo that keeps the weights itself, and has its own optimizer.
 
-    Its `train_locally` gets no weights and leaves ``out`` alone. Instead, the worker calls `download`
-    and `upload` when a fragment synchronizes. Their ``weights`` is the worker's copy in host memory,
-    float32 [table size], which the `Compute` may train directly. A whole `upload` comes first, and
-    again after an evaluation.
+    Its `train_locally` receives no weights and does not write to ``out``. Instead, the worker calls
+    `download` and `upload` when a fragment synchronizes. Their argument ``weights`` is the worker's
+    array in host memory, float32 [table size], which the `Compute` may train directly. The worker
+    uploads the whole array before the first step, and again after each evaluation.
     """
 
     def download(self, weights: Floats, span: slice) -> None:
         """Write the trained values of every tensor that overlaps ``span`` into ``weights``."""
 
     def upload(self, weights: Floats, span: slice) -> None:
-        """Train on from ``weights`` in every tensor that overlaps ``span``."""
+        """Replace every tensor that overlaps ``span`` with its values in ``weights``."""
 
 
 class RowReader(Protocol):
     """A worker's access to the sparse tables, during `Compute.gradient` or `Compute.evaluate`."""
 
     def read(self, table: str, ids: Ids) -> Floats:
-        """Return rows as of the weights of the current call. Blocks; for one thread at a time.
+        """Return rows at the same version as the dense weights of the current call.
+
+        This method blocks, and only one thread may call it at a time.
 
         In training, an id without a row reads as its initial value, or as zeros until it is admitted.
         In evaluation it reads as zeros. If the pull fails, all rows are zeros, and the worker discards
@@ -257,7 +260,10 @@ class SparseCompute(Compute, Protocol):
     """The numerical work of a run with sparse tables. `gradient` returns `StepResult.rows`."""
 
     def use_rows(self, reader: RowReader) -> None:
-        """Keep the reader for later calls. Called before the first one, and after a rejoin."""
+        """Store the reader through which later calls read rows.
+
+        The worker calls this method before the first computation, and again after it has rejoined.
+        """
 
     def row_ids(
         self,
@@ -277,7 +283,7 @@ class SparseCompute(Compute, Protocol):
 
 @runtime_checkable
 class CheckedCompute(Protocol):
-    """What a `Compute` adds if it checks each update itself, which saves the worker a pass over it.
+    """A `Compute` that checks its updates for NaN and infinity, so that the worker need not.
 
     Attributes:
         checks_finite: True promises that `StepResult.finite` is False whenever ``out`` contains NaN
@@ -289,7 +295,7 @@ class CheckedCompute(Protocol):
 
 @runtime_checkable
 class DeviceCompute(Protocol):
-    """What a `Compute` with an OpenCL device adds; other workers compress with NumPy."""
+    """A `Compute` whose OpenCL device can compress updates. Other workers compress with NumPy."""
 
     def codec_runner(self) -> CodecRunner:
         """Return a runner for the device; called on the event loop, so it must not block."""
@@ -443,10 +449,11 @@ class Task(Protocol):
 
 @runtime_checkable
 class SparseTask(Protocol):
-    """What a `Task` with sparse tables adds if its divergence depends on them."""
+    """A `Task` that needs the rows of its sparse tables to tell whether it has diverged."""
 
     def has_diverged_with_rows(self, weights: Floats, rows: RowReader) -> bool:
-        """Like `Task.has_diverged`, which it replaces.
+        """Return True if the model has diverged. The driver calls this instead of `Task.has_diverged`.
 
-        ``rows`` reads as in an evaluation, but the newest rows, which may be newer than ``weights``.
+        ``rows`` returns zeros for unknown ids, as in an evaluation. It reads the newest rows, which may
+        be newer than ``weights``.
         """

@@ -30,9 +30,9 @@ from paramserver.training.blobs.messages import (
 log = logging.getLogger(__name__)
 
 MAX_DOWNLOADS = 2
-"""Blobs in memory at once."""
+"""The most blobs that are downloaded, and so held in memory, at the same time."""
 MAX_REQUESTS = 4
-"""Chunks in flight at once; enough to overlap reading, relaying and sending."""
+"""The most chunks that are in flight, which is enough to overlap reading, relaying and sending."""
 
 
 @dataclass(eq=False, repr=False)

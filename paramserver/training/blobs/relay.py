@@ -26,13 +26,15 @@ from paramserver.training.blobs.messages import (
 )
 
 MAX_CACHED_CHUNKS = 64
-"""Recent chunks that are kept. Workers need the same data at about the same time, so the driver
-then uploads it only once."""
+"""The number of recent chunks that the relay keeps.
+
+Workers need the same data at about the same time, so the driver usually uploads it only once.
+"""
 
 
 @dataclass(slots=True)
 class _Delivery:
-    """A chunk, or why there is none; ``upload`` is None until the driver has replied."""
+    """The driver's reply to a request for a chunk. ``upload`` is None until that reply arrives."""
 
     upload: UploadChunk | None = None
     body: bytes = b""

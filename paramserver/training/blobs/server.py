@@ -34,15 +34,15 @@ from paramserver.training.blobs.messages import (
 log = logging.getLogger(__name__)
 
 MAX_READS = 2
-"""Concurrent reads, which share the default executor with checkpoints."""
+"""The most concurrent reads. They share the default executor with checkpoints."""
 MAX_UPLOADS = 4
 MAX_READ_SECONDS = 3600.0
-"""After this time, a read is taken to hang instead of rebuilding its blob."""
+"""Seconds after which a read no longer counts as progress, because it probably hangs."""
 MAX_ERROR_CHARS = 1000
 
 
 class _Read(NamedTuple):
-    """The size of a blob and one chunk of it, or why that cannot be read."""
+    """The result of reading a chunk: the blob's ``size`` and the chunk's ``body``, or an ``error``."""
 
     size: int = 0
     body: bytes = b""
@@ -95,7 +95,7 @@ class BlobServer:
         return Response(ChunkReply(size), [body] if body else ())
 
     async def run(self, handlers: dict[type, Handler]) -> None:
-        """Serve until cancelled: add to a peer's ``handlers``, and upload what the relay wants."""
+        """Serve blobs until cancelled, through a peer's ``handlers`` and by uploads to the relay."""
         own = collect_handlers(self)
         async with self._group:
             handlers.update(own)

@@ -1,1 +1,11 @@
-"""Runs that outlive their submitter: they are kept in ``cluster.storage``, and driven by shards."""
+"""Detached runs, which continue after the process that submitted them has exited.
+
+A detached run's inputs, state and outputs are kept in ``cluster.storage``. A shard starts its driver,
+and another shard starts a new driver if the first one fails. The training itself is done by
+`paramserver.training.driver`, as in any other run.
+
+- `stored` defines the files in the storage, and how tenures fence earlier drivers. Start reading there.
+- `host` runs on each shard. It serves requests about stored runs and starts their drivers.
+- `writer` runs in a driver, and copies the run's directory to the storage.
+- `client` submits, lists, stops and downloads runs, with the requests in `messages`.
+"""

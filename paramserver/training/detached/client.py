@@ -56,10 +56,10 @@ from paramserver.training.detached.stored import (
 )
 
 NOTICE_AFTER = 3.0
-"""Seconds after which a failing request is reported; trying another shard takes less."""
+"""Seconds after which the user is told about a failing request. A switch of shards takes less."""
 MAX_TRANSFERS = 4
 MAX_STALE_READS = 10
-"""Tries to read a run whose driver keeps replacing its parts."""
+"""How often a client tries to read a run whose driver keeps replacing its files."""
 
 
 @contextlib.asynccontextmanager
@@ -153,7 +153,7 @@ class StoredRuns:
         return part
 
     async def release(self, state: RunState) -> None:
-        """Make the cluster forget a run that was submitted with a driver, unless it took over."""
+        """Delete a run that its submitter has driven itself, unless a shard has taken it over."""
         await self._request(ReleaseRun(state.run, state.tenure))
 
     async def states(self) -> list[RunState]:
@@ -165,7 +165,7 @@ class StoredRuns:
         return next(iter(await self._request(ReadStates(run))), None)
 
     async def stop(self, run: str) -> None:
-        """Request a graceful stop; it holds for later drivers too."""
+        """Ask the run's current driver, and any later one, to stop the run gracefully."""
         await self._request(StopStoredRun(run))
 
     async def delete(self, run: str) -> None:
@@ -182,7 +182,9 @@ class StoredRuns:
     async def read(
         self, run: str, visit: Callable[[Mapping[str, Sequence[Part]]], Awaitable[None]]
     ) -> RunState:
-        """Pass a run's files to ``visit``, again if they change meanwhile; return their state.
+        """Call ``visit`` with the parts of each of a run's files, and return the run's state.
+
+        If the driver replaces a file meanwhile, ``visit`` is called again with the new files.
 
         Raises:
             UserError: The storage has no such run.

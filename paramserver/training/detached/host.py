@@ -39,14 +39,14 @@ log = logging.getLogger(__name__)
 
 
 MAX_DRIVERS = 8
-"""Drivers on one shard; further runs wait for one to end."""
+"""The most drivers that one shard runs at a time. Further runs wait until a driver has ended."""
 MAX_FAILURES = 5
-"""Drivers that may crash or give up in a row, without a new checkpoint, before their run fails."""
+"""A run fails once this many drivers in a row have crashed or given up without a new checkpoint."""
 SCAN_INTERVAL = 30.0
-"""Seconds between looks at the storage while the cluster's members stay the same."""
+"""Seconds between two scans of the storage while the cluster's members do not change."""
 
 StartDriver = Callable[[RunState], Coroutine[None, None, str | None]]
-"""Runs the driver of a tenure until it exits or is cancelled; returns why it crashed, if it did."""
+"""A function that runs the driver of a tenure, and returns the reason if the driver crashed."""
 
 
 class DriverHost:

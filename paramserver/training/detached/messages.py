@@ -1,4 +1,7 @@
-"""Requests to any shard with storage about the runs in ``cluster.storage``. Kinds 216 to 223."""
+"""Requests about the runs in ``cluster.storage``, which any shard with storage serves.
+
+They have the message kinds 216 to 223.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,10 @@ class ReadStates(RequestMessage[StoredStates]):
 
 @message(220)
 class ReadPart(RequestMessage[StoredStates]):
-    """Read a part, as the reply's body. It fails with `BlobUnavailable` once the part is replaced."""
+    """Read a part, which the reply has as its body.
+
+    The request fails with `BlobUnavailable` if the run's driver has replaced the part.
+    """
 
     run: RunName
     part: Part
@@ -83,7 +89,10 @@ class StopStoredRun(RequestMessage[StoredStates]):
 
 @message(222)
 class ReleaseRun(RequestMessage[StoredStates]):
-    """Forget a run that its submitter drove to the end, unless ``tenure`` is no longer the latest."""
+    """Delete a run that its submitter has driven to the end.
+
+    The request has no effect if a shard has taken the run over in a later tenure than ``tenure``.
+    """
 
     run: RunName
     tenure: Tenure

@@ -1,18 +1,25 @@
-"""A run in ``cluster.storage``, and the tenures that fence its drivers.
+"""The files of a detached run in ``cluster.storage``, and the tenures that fence its drivers.
 
     detached/open/RUN/0               exists until the run has ended
-    detached/tenures/RUN/TENURE           the peer that claimed this tenure; created once
-    detached/states/RUN/TENURE          the `RunState`, as the driver of this tenure last wrote it
+    detached/tenures/RUN/TENURE       the peer that claimed this tenure; created once
+    detached/states/RUN/TENURE        the `RunState`, as the driver of this tenure last wrote it
     detached/inputs/RUN/HASH          the parts of the `Submission` and of its files
-    detached/outputs/RUN/TENURE-HASH    the parts of the run's directory, and of their index
+    detached/outputs/RUN/TENURE-HASH  the parts of the run's directory, and of their index
     detached/stop/RUN                 exists once a stop was requested
 
-Each driver writes only keys of its own tenure, and the state of the highest tenure is the run's. So
-what a replaced driver writes has no effect, however long it was frozen. A driver deletes parts only
-after it has written a state without them and then seen no later tenure. A successor claims its tenure
-before it reads the state, so it never inherits a deleted part. No clock is involved.
+The invariant is that a replaced driver can neither change the run's state nor delete a file that its
+successor needs, however long it was frozen. Each driver writes only keys of its own tenure, and the
+state of the highest tenure is the run's state. A driver deletes parts only after it has written a state
+without them and has then seen no later tenure. A successor claims its tenure before it reads the state,
+so it never inherits a deleted part. No clock is involved.
 
-Of a deleted run only the highest tenure remains, which fences its drivers from a later run of its name.
+For example, the driver of tenure 3 has stored the checkpoint of step 100, and freezes while it uploads
+that of step 200. A shard creates ``tenures/RUN/4``, reads ``states/RUN/3``, and resumes from step 100.
+The old driver wakes up and overwrites ``states/RUN/3``, which nobody reads once ``states/RUN/4``
+exists. It then sees tenure 4, and raises `LockLost` before it deletes the checkpoint of step 100.
+
+When a run is deleted, the claim of its highest tenure remains. It fences the run's old drivers from a
+later run with the same name.
 """
 
 from __future__ import annotations
@@ -38,7 +45,10 @@ M = TypeVar("M", bound=BaseModel)
 
 ROOT = "detached"
 FOLDERS = ("open", "stop", "inputs", "outputs", "states", "tenures")
-"""In the order of deletion, so that a run whose deletion was interrupted is still listed."""
+"""The folders of a run, in the order of deletion.
+
+The states are deleted late, so that a run whose deletion was interrupted is still listed.
+"""
 PART_BYTES = 4 << 20
 MAX_STATE_BYTES = 1 << 16
 MAX_ERROR_CHARS = 500
@@ -62,7 +72,10 @@ class Submission(Index):
 
 
 class Claim(FrozenModel):
-    """A tenure's owner: the shard whose child drives the run, or the submitter if ``attached``."""
+    """The owner of a tenure.
+
+    The owner is the shard whose child process drives the run or, if ``attached``, the run's submitter.
+    """
 
     owner: tuple[str, int] | None
     attached: bool = False
@@ -236,7 +249,7 @@ class StoredRun:
             raise LockLost(f"another peer has taken over run {self.name}")
 
     def submit(self, submission: Part, driver: tuple[str, int] | None, now: float) -> RunState:
-        """Open the run, in place of an earlier one of this name that has ended.
+        """Record a new run, which replaces any earlier run of this name that has ended.
 
         Raises:
             UserError: Another run of this name has not ended.
@@ -296,7 +309,11 @@ class StoredRun:
         self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
 
     def _collect_slices(self, state: RunState, *, keep_last: bool) -> None:
-        """Delete the slices up to a state's checkpoint. Later ones may be its submitter's."""
+        """Delete the stored slices of the checkpoints up to that of ``state``.
+
+        With ``keep_last``, that checkpoint itself is spared. Later checkpoints are always spared,
+        because they may belong to the run's submitter.
+        """
         with contextlib.suppress(ValueError):  # it has no checkpoint
             checkpoint = Path(state.checkpoint or "")
             attempt, step = attempt_and_step(checkpoint)

@@ -54,8 +54,8 @@ class RunWriter:
         state: The state that was written last.
         directory: The run's local directory.
         transferred: Grows with each part that is read or written.
-        inheritable: The checkpoints that the next driver may resume from: that of ``state``, and
-            those of later writes, which may have taken effect although they failed.
+        inheritable: The checkpoints that the next driver may resume from. Besides the checkpoint of
+            ``state``, these are the checkpoints of failed writes, which may have taken effect anyway.
     """
 
     def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
@@ -86,7 +86,7 @@ class RunWriter:
         self.download(self._files)
 
     def sync(self, changes: Mapping[str, object], *, final: bool = False) -> None:
-        """Store the files that have changed and the newest checkpoint, then the state's ``changes``.
+        """Upload the changed files and the newest checkpoint, and then apply ``changes`` to the state.
 
         Raises:
             LockLost: Another driver has taken over.
@@ -120,7 +120,10 @@ class RunWriter:
     def _open_checkpoint(
         self, stack: contextlib.ExitStack
     ) -> tuple[str | None, dict[str, BinaryIO]]:
-        """Open the files of the newest checkpoint, which then outlive its rotation."""
+        """Open the files of the newest checkpoint, and return its name and the files.
+
+        Open files stay readable even if the driver deletes the checkpoint during the upload.
+        """
         parent = self.directory / CHECKPOINTS_DIR
         while newest := list_checkpoints(parent)[:1]:
             self.inheritable.add(newest[0].name)  # before the check that it is still the newest
@@ -204,7 +207,8 @@ class StoredDriver:
             result.write(writer.directory)
             outcome = {"status": result.status, "error": result.error, "exit_code": code}
             await self._store({**outcome, "waits_for": None}, final=True)
-        # Only now: until then, a successor could save it.
+        # The run is withdrawn last. If this driver died before it had stored the outcome, its successor
+        # could still save the model from the shards.
         await withdraw(self.peer, result.run, writer.state.tenure)
 
     async def _sync_until(self, training: asyncio.Future[object]) -> None:
@@ -239,7 +243,7 @@ class StoredDriver:
         return await self._call(sync)
 
     async def _call(self, call: Callable[[], T]) -> T:
-        """Return the result of a blocking call, for as long as it makes progress.
+        """Run a blocking call on a thread, and wait for its result as long as parts are transferred.
 
         Raises:
             TryAgain: It hangs. The tenure must end, because its write might still arrive.

@@ -47,8 +47,9 @@ def is_locked(directory: Path) -> bool:
 
 
 def _try_lock(file: int, kind: int) -> bool | None:
-    """Lock an open file; return False if another process holds the lock, None if locks are
-    unsupported.
+    """Lock an open file without waiting, and return True on success.
+
+    Return False if another process holds the lock, and None if the file system has no locks.
     """
     try:
         fcntl.flock(file, kind | fcntl.LOCK_NB)
@@ -62,9 +63,8 @@ def _try_lock(file: int, kind: int) -> bool | None:
 class RunDirectory:
     """Context manager that creates and locks a run's directory.
 
-    Unless `keep` is called, the directories that it created and the files passed to `track` are
-    removed on
-    exit, so a run that fails to start leaves nothing behind.
+    Unless `keep` is called, the directories that it created and the files passed to `track` are removed
+    on exit, so a run that fails to start leaves nothing behind.
 
     Args:
         path: The directory.

@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 WARN_UNREACHABLE_AFTER = 3.0
 """Seconds before an unreachable run is logged; a scheduler failover takes less."""
 MAX_SUBMISSIONS = 5
-"""Tries to write a run's specification while others change it."""
+"""How often a driver tries to write a run's specification if other peers change it concurrently."""
 
 StateListener = Callable[[RunDocument], None]
 """Callback that receives each run state that the driver fetches."""
@@ -222,7 +222,10 @@ class Driver:
             await saver.release_storage(Path(result.checkpoint))
 
     def _can_resume(self, result: Result) -> bool:
-        """Return True if a failed run is worth a checkpoint: it lacks workers, or room for rows."""
+        """Return True if a failed run should get a final checkpoint, so that it can be resumed.
+
+        That is the case if it failed for lack of workers, or because a shard had no room for more rows.
+        """
         if result.exit_code != ShardFull.exit_code:
             return result.exit_code == TryAgain.exit_code
         # A checkpoint counts as progress, after which a detached run gets more tries.
@@ -402,7 +405,10 @@ class Driver:
                 )
 
     async def _detect_lost_slices(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Await ``work``; raise `SlicesLost` instead of `UnknownTable` if that is the cause."""
+        """Await ``work``. If it fails because the leader aborted the run, raise the leader's error.
+
+        The shards only report `UnknownTable` then, whereas the cause is typically `SlicesLost`.
+        """
         try:
             await work()
         except UnknownTable:
@@ -505,7 +511,7 @@ class Driver:
         ) from error
 
     def _arm_stop_timeout(self) -> None:
-        """Limit a run that is both stopping and unreachable to one more request timeout."""
+        """Start a deadline of one request timeout if the run is both stopping and unreachable."""
         limit = self._stop_timeout
         if self.stopping and self._unreachable and limit is not None and limit.when() is None:
             limit.reschedule(self._loop.time() + self._spec.timeout)

@@ -1,7 +1,21 @@
-"""Which driver owns a run, and how another one takes it over.
+"""Decides which driver owns a run, and how another driver takes the run over.
 
-The run's specification in the coordinator names its driver and that driver's tenure. It changes only
-by compare-and-set, and a driver never replaces or withdraws that of a later tenure.
+The invariant is that a driver that has been replaced cannot disturb its successor. A driver that seems
+dead may only be frozen or cut off. Without fencing it could wake up, withdraw the run, and so make the
+shards free the slices that its successor is training.
+
+The run's specification in the coordinator therefore names the driver and its tenure, a number that
+grows with each takeover. The specification changes only by compare-and-set, so a driver always decides
+on the version that it replaces. A driver with a tenure never replaces the specification of a later
+tenure (`wait_for_turn`), and no driver withdraws another driver's (`withdraw`). No clock is involved.
+Ordinary attached drivers all have tenure 0, and instead wait until the owner has left the cluster.
+
+For example, driver A owns a run in tenure 1, and its machine freezes. Driver B takes over, and writes
+the specification with (B, 2). When A wakes up, it sees tenure 2 in the cluster map and stops with
+`LockLost`. Suppose that A was about to withdraw the run, and had read the specification just before it
+froze. Its compare-and-set then fails, because B has changed the version.
+
+The files of a detached run are fenced by the same tenures; see `paramserver.training.detached.stored`.
 """
 
 from __future__ import annotations
@@ -55,7 +69,7 @@ async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | No
     """Return once the driver of ``spec`` may replace the specification ``previous``.
 
     Raises:
-        LockLost: It belongs to a later tenure.
+        LockLost: ``previous`` belongs to a later tenure.
         UserError: Another live driver owns the run.
     """
     if previous is None or previous.driver in (None, spec.driver) or previous.tenure < spec.tenure:
@@ -73,10 +87,13 @@ async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | No
 async def can_adopt(
     peer: PeerContext, spec: RunSpec, previous: RunSpec, best_file: Path, needs_best: bool
 ) -> bool:
-    """Return True if a driver that is about to submit ``spec`` can continue ``previous`` instead.
+    """Return True if a new driver can continue the attempt that is still in the cluster.
 
-    It cannot if something was lost with the previous driver: a solver's state, half of a restore, or
-    the best model, if ``best_file`` has an older one or the result ``needs_best``.
+    ``previous`` specifies that attempt, and ``spec`` the attempt that the new driver would start
+    otherwise. The attempt cannot be continued if something that it needs was lost with the previous
+    driver. That is the case if it uses a solver, whose state was in that driver, or if it was still
+    being restored. It is also the case if ``best_file`` has another best model than the scheduler knows
+    of, or if that file is missing although the result ``needs_best``.
     """
     same = (previous.recipe, previous.data_fingerprint) == (spec.recipe, spec.data_fingerprint)
     # `spec` is one attempt ahead of the checkpoint that it would resume from.
@@ -112,7 +129,8 @@ async def discard(records: Records, document: Document, spec: RunSpec, reason: s
         BadVersion: A driver has taken it over meanwhile.
     """
     await records.replace_config(spec.name, None, document)
-    # For a leader that has lost the map, and for a driver that was only frozen.
+    # The record of the withdrawal informs a leader that has lost the map, and a driver that was only
+    # frozen.
     await records.put_withdrawal(spec.name, spec.attempt, reason)
 
 

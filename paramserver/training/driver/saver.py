@@ -62,9 +62,9 @@ from paramserver.training.worker.rows import RowCall, RowFetcher
 log = logging.getLogger(__name__)
 
 MAX_FINAL_READS = 10
-"""How often the final rows are read from the start, because a shard failed meanwhile."""
+"""How often the driver tries to read the final rows. Each failure of a shard restarts the read."""
 MAX_STORE_TRIES = 3
-"""Tries that a checkpoint in the storage gets, because each failover of a primary ends one."""
+"""How often a checkpoint in the storage is tried. Each failover of a primary aborts a try."""
 
 
 class RunSaver:
@@ -161,7 +161,8 @@ class RunSaver:
         if self._solver is not None:
             self._solver.checkpoint_next(lambda: self._save(number, portable=True))
         else:
-            # Who asks for a checkpoint, or for a URL as the output, wants to use it elsewhere.
+            # A user who requests a checkpoint, or whose output is a URL, wants to use the checkpoint
+            # outside this cluster, so it must not depend on the cluster's storage.
             portable = requested or self._plan.url is not None or not self._storage.available
             self._saving = group.create_task(self._save(number, portable=portable))
 
@@ -208,7 +209,7 @@ class RunSaver:
         return await rows.serve(call, partial(task.has_diverged_with_rows, weights, rows), None)
 
     async def _store_and_collect(self) -> Path:
-        """Checkpoint to the storage, and delete what that makes obsolete, or what a failure left."""
+        """Write a checkpoint to the storage, and delete obsolete checkpoints and failed tries."""
         tries = 0
         while True:
             tries, revision = tries + 1, self._peer.view.map.revision
@@ -255,7 +256,10 @@ class RunSaver:
                 self._storage.keep(slices)
 
     async def _collect(self, *, make_room: bool = False) -> None:
-        """Delete the stored slices that no checkpoint needs; ``make_room`` drops the older ones."""
+        """Delete the slices in the storage that no checkpoint refers to.
+
+        With ``make_room``, first delete all stored checkpoints except the newest.
+        """
         with contextlib.suppress(OSError, ParamserverError):  # the next checkpoint tries again
             saved = list_checkpoints(self._output / CHECKPOINTS_DIR)
             current = [one for one in saved if attempt_and_step(one)[0] == self._spec.attempt]
@@ -266,7 +270,10 @@ class RunSaver:
             await self._storage.collect(step, [*keep, *self._plan.inheritable()])
 
     async def release_storage(self, checkpoint: Path) -> None:
-        """Delete the checkpoints in the storage, once the run has ended with a good portable one."""
+        """Delete the run's checkpoints in the storage, now that the portable ``checkpoint`` exists.
+
+        They are kept if the weights in ``checkpoint`` have diverged.
+        """
         if self._plan.tenure or not self._storage.available:
             return  # the shard that hosts a detached run does it, when the checkpoint is stored
         try:
@@ -305,7 +312,7 @@ class RunSaver:
             log.debug("could not pin the best model for the checkpoint: %s", error)
 
     async def save_best(self, best: BestWeights) -> None:
-        """Write the weights of the best validation so far; training is paused until then."""
+        """Write the weights of the best validation so far. The scheduler pauses training meanwhile."""
         pass_id, step, validation = best
         if pass_id == self._best_pass:
             return
@@ -432,7 +439,9 @@ class RunSaver:
         result.model_file = str(path)
 
     async def save_fallback(self, result: Result) -> str | None:
-        """After divergence, make the best model, or else the last checkpoint's, the run's model.
+        """Choose the model of a run that has diverged.
+
+        This is the best model if there is one, and otherwise the model of the last checkpoint.
 
         Returns:
             A description of the model that was chosen; None if there is neither.

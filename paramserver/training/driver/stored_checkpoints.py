@@ -40,7 +40,11 @@ from paramserver.training.context import PeerContext, run_router
 
 @dataclass(frozen=True, slots=True)
 class Pinned:
-    """The versions of a run's slices that their ``primaries`` keep for the checkpoint ``writer``."""
+    """A snapshot of a run's slices that is pinned on their ``primaries``, but not yet written.
+
+    ``writer`` identifies this try to write a checkpoint, ``target`` is the update count that was asked
+    for, and ``versions`` has the update count and the step of each slice.
+    """
 
     primaries: Primaries
     writer: str
@@ -114,9 +118,9 @@ class StoredCheckpoints:
                 raise NotReady(f"the shards of run {self._spec.name} did not reach step {step}")
 
     async def write(self, pinned: Pinned, step: int) -> StoredSlices:
-        """Have the pinned slices written as those of the checkpoint of ``step``.
+        """Have the primaries write the pinned slices to the storage, as the checkpoint of ``step``.
 
-        The next `collect` deletes them, unless `keep` is called.
+        The next `collect` deletes the files, unless `keep` is called first.
 
         Raises:
             StorageFailed: The storage is full or unreachable, or not the same on all shards.
@@ -135,7 +139,7 @@ class StoredCheckpoints:
         return stored
 
     def keep(self, stored: StoredSlices) -> None:
-        """Note that a manifest is about to refer to the slices that `write` returned."""
+        """Protect slices that `write` returned from `collect`, because a manifest refers to them."""
         self._uncommitted.remove(stored.checkpoint)
 
     async def collect(self, step: int, keep: Iterable[str]) -> None:
@@ -156,7 +160,7 @@ class StoredCheckpoints:
         await self._router.send_to_all(lambda call: call.request(message), slices=[0])
 
     async def load(self, stored: StoredSlices) -> None:
-        """Have the primaries load their slices, for as long as they work on it.
+        """Have the primaries load their slices from the storage, and wait while they make progress.
 
         Raises:
             BadCheckpoint: A file is missing or corrupt.

@@ -1,1 +1,12 @@
-"""The worker of a run: request work, pull weights, compute, push, report."""
+"""The worker of a run, which requests work, pulls weights, computes, pushes and reports.
+
+The numerical work is not here: a `paramserver.training.task.Compute` does it.
+
+- `role` opens the device and joins one run after another.
+- `loop` executes the scheduler's assignments in one run. Start reading there.
+- `bsp`, `ranges` (SSP and ASP) and `diloco` are the training loops, and `trainer` is their base class.
+- `downpour` and `local_weights` keep a worker's own weights between local steps.
+- `reporter` talks to the scheduler. `table`, `prefetch` and `rows` talk to the shards.
+- `compute_thread` calls the `Compute`, and `results` validates what it returns.
+- `speed` and `stopwatch` measure how the worker spends its time.
+"""

@@ -1,8 +1,30 @@
-"""A worker's BSP loop: one request and one reply per shard and step, and reports in the background.
+"""A worker's loop for BSP, with one request and one reply per shard and step.
 
-The worker also repairs shard failovers. Its push is resent until the step closes. If a new primary
-turns out to be at an earlier step, the worker recomputes from the last step that it knows to be
-committed; the shards retain the weights for that. See `docs/concepts/scaling.md`.
+Reports to the scheduler are sent in the background, so a step never waits for the scheduler.
+
+To keep replication off the critical path, a primary may send an *early reply*: it returns the weights
+of the next step as soon as it has applied a step, before its backups have that step. If the primary
+fails just then, the backup that replaces it is one step behind, and the step has been undone on its
+slices. The workers repair this, because no other peer has the lost gradients.
+
+The invariant is that a worker never stops working while a step that had an early reply may still be
+uncommitted. Otherwise some slices could lack that step forever, and the run would hang. Three rules
+uphold it:
+
+- A push asks for an early reply only if the worker is going to push the next step too (`_push`).
+- A primary that is behind rejects that next push with `StepNotOpen`. The worker then goes back to the
+  first step that it does not know to be committed (`train`).
+- If the next push is called off, because the plan changes or the worker leaves, nothing would reveal
+  an undone step. The worker then goes back in the same way, and repeats its pushes (`_next_window`).
+
+For example, a table has slice 0 on shard A with backup B, and slice 1 on shard C. A worker pushes step
+7, and both primaries reply early, with the weights of step 8 and the news that the steps before 7 are
+committed. A crashes before B has received step 7. The worker computes step 8 and pushes it to B, which
+is still at step 7 and raises `StepNotOpen`. The worker pulls the weights of step 7, which C has
+retained, computes the same gradient again, and pushes it. B applies it, and C acknowledges it as a
+duplicate. Both slices are now at step 8, with the weights that they would have had without the crash.
+
+See also `docs/concepts/scaling.md`.
 """
 
 from __future__ import annotations
@@ -50,11 +72,11 @@ MAX_CALIBRATION_SECONDS = 1.5
 
 
 class _Interrupted(Exception):
-    """The plan has changed, or the worker is leaving."""
+    """Raised to abandon a step because the plan has changed or the worker is leaving."""
 
 
 class _NotFinite(Exception):
-    """A result was not finite; the next report says so."""
+    """Raised to stop training after a non-finite result, which is in the pending report."""
 
 
 class BspTrainer(Trainer):
@@ -87,7 +109,7 @@ class BspTrainer(Trainer):
             self._interrupt()
 
     async def train(self, plan: StepPlan, group: asyncio.TaskGroup) -> None:
-        """Train until the plan, which reports keep extending, has no more steps for this worker.
+        """Train until the plan has no more steps for this worker. Replies to reports extend the plan.
 
         Also returns when the worker is leaving, or has put a non-finite result into its report.
 
@@ -141,13 +163,19 @@ class BspTrainer(Trainer):
     # The plan
 
     def _floor(self, plan: StepPlan) -> int:
-        """Return the first step that may need work. A solver also needs the loss of a done step."""
+        """Return the first step that is in the plan and is not known to be committed.
+
+        With a solver, return the plan's first step, because the scheduler needs the loss of a step even
+        if the shards have already committed its gradient.
+        """
         return plan.first if self.spec.uses_solver else max(plan.first, self._committed)
 
     def _next_window(self) -> AssignedWindow | None:
         """Advance to the next step that has work for this worker, and return its window."""
         floor = self._floor(self._plan)
-        # Only a following push would reveal an undone step. Without one, repeat what is uncommitted.
+        # A failover may have undone a step that had an early reply, and only the push of the next step
+        # would reveal that. If this worker is not going to send that push, it repeats the steps that it
+        # does not know to be committed. The module's docstring has an example.
         pauses = self._leaving or not self._ranges(self._step)
         self._step = floor if pauses and not self.spec.uses_solver else max(self._step, floor)
         for assigned in self._plan.windows:
@@ -229,7 +257,10 @@ class BspTrainer(Trainer):
             self._step = step + 1
 
     def _plan_ahead(self, step: int) -> None:
-        """Read the ids of this worker's first microbatch of ``step`` while the push is under way."""
+        """Start to read the row ids of this worker's first microbatch of ``step``.
+
+        The compute thread does this while it would otherwise wait for the push of the previous step.
+        """
         for window, ranges in self._plan.windows:
             if ranges and window.step <= step < window.end:
                 index, examples = ranges[0][0], len(window.minibatch(step))
@@ -272,7 +303,10 @@ class BspTrainer(Trainer):
             await asyncio.sleep(MIN_RETRY_DELAY)
 
     async def _sum(self, window: Window, step: int, subtree: Span) -> PartialSum:
-        """Compute the microbatches of a subtree, and add them in the reduction tree's order."""
+        """Compute the microbatches of a subtree, and add them in the order of the reduction tree.
+
+        The fixed order makes the sum independent of how the microbatches are divided among the workers.
+        """
         if len(subtree) > 1:
             left, right = [await self._sum(window, step, child) for child in children(subtree)]
             started = self._now()
@@ -345,7 +379,9 @@ class BspTrainer(Trainer):
     async def _push(self, window: Window, step: int, sums: list[PartialSum]) -> None:
         """Push a step's sums, and wait for the next step's weights.
 
-        The reply may precede the commit only if another push follows, which would reveal a loss.
+        The push asks for an early reply only if this worker will push the next step too. If a failover
+        undoes the step after an early reply, the shards reject that next push, and so the worker
+        notices.
         """
         early = bool(self._ranges(step + 1)) and not self._leaving
         if early:
@@ -387,7 +423,10 @@ class BspTrainer(Trainer):
         return self._free_buffers.pop() if self._free_buffers else aligned(self.spec.table.size)
 
     async def _recycle_sums(self) -> None:
-        """Reuse the buffers of an earlier step, unless an abandoned push may still read them."""
+        """Free the buffers of the previous step's sums for reuse.
+
+        If a push was abandoned, it may still read those buffers, so they are dropped instead.
+        """
         if self._buffers_in_flight:
             await self._release_buffers()
         self._free_buffers += [item.values for item in self._sums.values()]
@@ -399,7 +438,8 @@ class BspTrainer(Trainer):
         self._buffers_in_flight = False
         self.prefetcher.upload_again()
         self.thread.drop_ahead()
-        # Reported like an empty microbatch, or a device that hangs here would seem to be waiting.
+        # This counts as an empty microbatch. Otherwise the scheduler would think that a worker whose
+        # device hangs here is only waiting for the others.
         self._meter.start_microbatch(0, 0, self._now())
         await self.thread.run(self.thread.compute.release_buffers)
         self._meter.end_microbatch(self._now(), typical=False)

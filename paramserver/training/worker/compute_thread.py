@@ -57,7 +57,7 @@ class Examples(NamedTuple):
 
 
 class ComputeThread:
-    """The numerical work of one worker, in every consistency model.
+    """Runs a worker's numerical work on its compute thread, and validates the results.
 
     Args:
         spec: The run.
@@ -112,9 +112,10 @@ class ComputeThread:
         return call
 
     def plan_ahead(self, examples: Examples) -> None:
-        """Begin to read the ids of the training examples that `pull_rows` is likely to get next.
+        """Start to read the row ids of the examples that will probably be passed to `pull_rows` next.
 
-        The rows are pulled only then, so this changes no result.
+        The rows themselves are not pulled before that call, so a wrong guess does not affect any
+        result.
         """
         self.drop_ahead()
         loop = asyncio.get_running_loop()
@@ -128,7 +129,7 @@ class ComputeThread:
                 planning.exception()
 
     def _plan(self, examples: Examples) -> RowCall:
-        """Ask for the ids of some examples, and sort them; for the compute thread."""
+        """Ask the `Compute` for the row ids of some examples, and sort them, on the compute thread."""
         assert self._rows is not None
         split, epoch, span, step, info = examples
         call, compute = RowCall(step, training=split == "train"), cast(SparseCompute, self.compute)
@@ -139,14 +140,18 @@ class ComputeThread:
         return call
 
     async def _run_with_rows(self, call: RowCall, function: Callable[[], T]) -> T:
-        """Like `run`, but let the work read rows, and raise the error of a read that failed."""
+        """Run ``function`` on the compute thread, where it may read rows; see `RowFetcher.serve`."""
         assert self._rows is not None
         return await self._rows.serve(call, function, self._executor)
 
     async def evaluate(
         self, weights: Floats | None, span: Span, split: Split, call: RowCall | None
     ) -> StepResult:
-        """Return the metrics of some examples; raises like `pull_rows`, whose result is ``call``."""
+        """Return the metrics of some examples.
+
+        ``call`` is what `pull_rows` returned for them. This method raises the same errors as
+        `pull_rows`.
+        """
         evaluate = partial(self.compute.evaluate, weights, span.start, span.stop, split)
         return await (self.run(evaluate) if call is None else self._run_with_rows(call, evaluate))
 

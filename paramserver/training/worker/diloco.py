@@ -1,9 +1,25 @@
-"""DiLoCo: a worker trains its own copy of the model, and synchronizes one fragment at a time.
+"""DiLoCo, in which each worker trains its own weights and synchronizes one fragment at a time.
 
 After ``local_steps / fragments`` steps of the fastest worker, all workers push the next fragment's
-change since its last synchronization. They train on while the shards merge these changes, and then
-rebase the fragment on the result. Examples count as trained once every fragment has carried them to the
-shards. See `docs/concepts/slow-networks.md`.
+change since its last synchronization. The shards merge these changes in a *round*. With ``overlap``,
+the workers keep training during the round, so that a slow network costs no compute time.
+
+The invariant is that every local step reaches the shards exactly once in each fragment, although the
+round's result does not contain the steps that were taken while it was under way. Overwriting the
+fragment with that result would lose those steps, and ignoring the result would push the earlier steps
+again. So the worker remembers the fragment's values at the push, and `_merge` rebases it:
+
+    local = result + (local - pushed)
+
+A fragment is not pushed again until that has happened.
+
+For example, a weight is 10 on the shards. A worker trains it to 8, and pushes the change 10 - 8 = 2.
+While the round is under way, the worker trains the weight further, to 7.5. The shards combine all
+workers' changes, and the worker pulls the result, 7. It continues from 7 + (7.5 - 8) = 6.5. If it took
+no more steps, its next push would be 7 - 6.5 = 0.5, which is exactly what the first push lacked.
+
+The worker reports examples as trained only once every fragment has carried them to the shards. If it
+fails before that, the scheduler assigns them again. See `docs/concepts/slow-networks.md`.
 """
 
 from __future__ import annotations
@@ -35,9 +51,12 @@ from paramserver.training.worker.trainer import Trainer
 from paramserver_kernels.engine.magnitude import is_finite
 
 CALL_SECONDS = 0.05
-"""The intended duration of one call of the `Compute`; only between calls can a worker synchronize."""
+"""The intended duration of one call of the `Compute`. A worker synchronizes only between calls."""
 ASSIGNMENT_SECONDS = 0.5
-"""A worker asks for this much work whenever it has less. At a validation, others may wait for it."""
+"""Seconds of work that a worker asks for whenever it has less than that left.
+
+The value is small because the other workers may have to wait that long before a validation.
+"""
 
 
 @dataclass(slots=True)
@@ -67,7 +86,10 @@ class Fragment:
 
 
 class _Trained(NamedTuple):
-    """Steps up to ``position`` of an assignment, and the worker's count of examples ``after`` them."""
+    """The ``result`` of local steps that advanced an ``assignment`` to ``position``.
+
+    ``after`` is the number of examples that the worker had trained in total after those steps.
+    """
 
     after: int
     assignment: int
@@ -135,7 +157,7 @@ class DilocoTrainer(Trainer):
         self._changes.notify()
 
     async def train(self, work: TrainRange, _: asyncio.TaskGroup) -> None:
-        """Train on a range and on further ones until there are none, and synchronize all fragments.
+        """Train on ``work`` and on all following assignments, and then synchronize all fragments.
 
         The last results, or a non-finite one, are left in the pending report. Unlike
         `RangeTrainer.train`, this method starts no task that outlives it, so it ignores the group.
@@ -180,7 +202,8 @@ class DilocoTrainer(Trainer):
                     lambda: bool(session.ranges) or _is_drained(session) or self._leaving
                 )
                 continue
-            # A step follows every push, so that `_flush` pushes all fragments: others wait for each.
+            # Every push is followed by at least one step. `_flush` then has something to push for each
+            # fragment, which matters because the other workers wait for each fragment's round.
             due = max(session.sync + (session.steps >= interval), session.state.due)
             # A worker that is behind pushes every fragment that the others are waiting for.
             for sync in range(max(session.sync, due - len(session.fragments)) + 1, due + 1):
@@ -238,7 +261,10 @@ class DilocoTrainer(Trainer):
             group.create_task(self._exchange(session, sync, change, examples, last=last))
 
     def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
-        """Return the fragment's outer gradient. Its buffer is free until the pull that follows."""
+        """Return the fragment's outer gradient, which is the shared weights minus the local ones.
+
+        The difference overwrites ``shared``, which is not needed again until the next pull refills it.
+        """
         self._weights.download(fragment.span)
         self._pushed[fragment.span] = self._local[fragment.span]
         span, state = self._weights.split(fragment.span)
@@ -317,7 +343,7 @@ class DilocoTrainer(Trainer):
         await self._merge(session)
 
     async def _flush(self, session: _Session, group: asyncio.TaskGroup) -> None:
-        """Push what any fragment has not carried to the shards yet."""
+        """Push every fragment once more, so that the shards have all of this worker's steps."""
         session.flushing = True
         assert session.state is not None
         count = len(session.fragments)
@@ -331,7 +357,11 @@ class DilocoTrainer(Trainer):
         await self._until(lambda: not any(fragment.in_flight for fragment in session.fragments))
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        """Wait for an exchange or a report, whose own timeouts end the task group."""
+        """Wait until an exchange or a report makes ``condition`` true.
+
+        The wait needs no timeout of its own. If an exchange or a report times out, its error cancels
+        it.
+        """
         while not await self._changes.until(condition, self.spec.timeout):
             pass
 
@@ -340,7 +370,8 @@ class DilocoTrainer(Trainer):
     def _wanted(self, session: _Session) -> int:
         """Return the number of minibatches to ask for."""
         left = sum((work.stop - work.start) / work.batch_size for work in session.ranges)
-        # It may hold the assignments of two rounds, and is stopped at `MAX_RESERVED`.
+        # A worker may hold the unsynchronized assignments of two rounds, and the scheduler gives it at
+        # most `MAX_RESERVED`. Each assignment must therefore be large enough.
         least = 4 * self.spec.local_steps / MAX_RESERVED
         steps = math.ceil(max(ASSIGNMENT_SECONDS / self._step_seconds, least))
         return steps if left < steps and not self._leaving and not session.flushing else 0

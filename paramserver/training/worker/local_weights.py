@@ -36,7 +36,7 @@ class LocalWeights:
         self.upload(slice(0, len(weights)))
 
     def download(self, span: slice) -> None:
-        """Bring a part of `array` up to date.
+        """Copy the trained values of ``span`` from the `Compute` into `array`.
 
         Raises:
             NonFinite: It contains NaN or infinity.
@@ -47,7 +47,10 @@ class LocalWeights:
                 raise NonFinite("its local steps produced NaN or infinity")
 
     def upload(self, span: slice) -> None:
-        """Train on from a part of `array`. No step may lie between its `download` and this call."""
+        """Make the `Compute` continue from the values that `array` has in ``span``.
+
+        No step may be taken between the `download` of that span and this call, or it would be lost.
+        """
         if self._in_place is not None:
             self._in_place.upload(self.array, span)
 

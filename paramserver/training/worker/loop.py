@@ -95,9 +95,8 @@ class RunWorker:
         """Work until the run finishes or this worker has left it.
 
         After a transient error the worker requests work again, because the cluster map may have
-        changed.
-        If the run has ended or moved to a new attempt, `WorkerRole` sees that in the map and cancels
-        this call.
+        changed. If the run has ended or moved to a new attempt, `WorkerRole` sees that in the map and
+        cancels this call.
 
         Returns:
             The run's final status, or status "left".
@@ -139,9 +138,7 @@ class RunWorker:
                 raise
 
     async def _send_final_report(self) -> Evicted | None:
-        """Send a last report, best effort; return the eviction error if the scheduler replies
-        with one.
-        """
+        """Try to send a last report, and return the error if the scheduler replies with an eviction."""
         try:
             await self.reporter.report(wants_work=False)
         except Evicted as error:

@@ -1,4 +1,4 @@
-"""Double buffering of weights: compute with one copy while pulling the next."""
+"""Keeps two buffers of weights, so that a worker can compute with one while it pulls into the other."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ EVAL_WEIGHTS = -2
 
 @dataclass(eq=False, repr=False)
 class WeightPrefetcher:
-    """Two buffers of a table's weights: the front one to compute with, the back one to pull into.
+    """Holds a table's weights in a front buffer for computing and a back buffer for pulling.
 
     Args:
         table: The table to pull from.
@@ -120,7 +120,10 @@ class WeightPrefetcher:
         self._on_device = False
 
     async def _prefetch(self, iteration: int) -> None:
-        """Pull in the background. An error must not cancel the push in flight; `next` retries."""
+        """Pull weights in the background, and only log an error.
+
+        Raising the error would cancel the push that is in flight. Instead, `next` repeats the pull.
+        """
         try:
             await self._fetch(iteration)
         except ParamserverError as error:

@@ -32,7 +32,10 @@ from paramserver.training.worker.trainer import Trainer
 
 
 class Minibatch(NamedTuple):
-    """The examples of one push: ``span`` of ``work``, computed as the worker's step ``step``."""
+    """The examples of one push.
+
+    They are the positions ``span`` of the assignment ``work``, and make up the worker's step ``step``.
+    """
 
     work: TrainRange
     span: Span
@@ -40,7 +43,11 @@ class Minibatch(NamedTuple):
 
 
 class Update(NamedTuple):
-    """A computed push: its values, float32 [size], the slice versions of their weights, and rows."""
+    """A push that is ready to be sent.
+
+    ``values`` is the dense update, float32 [size] or compressed, and ``rows`` has the gradients of the
+    sparse tables. ``versions`` are the slice versions of the weights that both were computed from.
+    """
 
     result: StepResult
     values: Floats | Encoded
@@ -75,7 +82,7 @@ class RangeTrainer(Trainer):
         self._leaving = False
 
     def leave(self) -> None:
-        """Make `train` return after the push in progress, or else after the next one."""
+        """Make `train` return after the push in progress, or after the next push if there is none."""
         self._leaving = True
         if self._push_timeout is not None:
             now = asyncio.get_running_loop().time()
@@ -125,7 +132,11 @@ class RangeTrainer(Trainer):
                 computing.exception()  # the error of a discarded minibatch does not matter
 
     async def _report(self, current: Minibatch, queue: deque[Minibatch]) -> bool:
-        """Report, and ask for more if ``current`` is the last minibatch; False if it was revoked."""
+        """Send a report, and return False if the scheduler has revoked the assignment.
+
+        If ``current`` is the last minibatch and pushes overlap with computing, the report also asks for
+        the next assignment, whose minibatches are added to ``queue``.
+        """
         reserve = self._overlaps and not queue and not self._leaving
         reply = await self.reporter.report(wants_work=False, reserve=reserve)
         if isinstance(reply, TrainRange):

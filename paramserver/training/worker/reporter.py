@@ -77,7 +77,7 @@ class PendingReport:
     full_shard: str | None = None
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
-        """Add progress within an assignment; ``chain_version`` is the table's from after the push."""
+        """Add progress within an assignment, and the table's chain version after the push."""
         self.chain_version = chain_version
         self.ranges.append(done)
 
@@ -141,15 +141,13 @@ class Reporter:
 
     @property
     def seconds_since_reply(self) -> float:
-        """Seconds since the scheduler last replied, not counting time when this process was
-        suspended.
-        """
+        """Seconds since the scheduler last replied, excluding any pauses of this process."""
         return self._clock.read(asyncio.get_running_loop().time()) - self._last_reply
 
     async def report(self, *, wants_work: bool, reserve: bool = False) -> Ack | SyncState | Work:
         """Send the pending report, after resending any earlier ones that were not acknowledged.
 
-        A report that the scheduler rejects is discarded, so that the next one can explain the
+        A report that the scheduler rejects is discarded, so that the next report can explain the
         failure.
 
         Args:
@@ -215,7 +213,7 @@ class Reporter:
             return None
 
     def set_activity(self, activity: str) -> None:
-        """Set what heartbeats say that this worker is preparing; may be called from any thread."""
+        """Set the activity that heartbeats report, such as "loading data". Any thread may call this."""
         self.activity = activity
 
     async def send_heartbeats(self, transferred: Callable[[], int] = lambda: 0) -> None:
@@ -265,8 +263,9 @@ class Reporter:
         await self._request(Leave(self.spec.name, *self.me))
 
     async def wait_for_pull_permit(self, iteration: int) -> int:
-        """Wait until SSP allows a pull for ``iteration``; return the minimum chain version to
-        pull from.
+        """Wait until SSP allows a pull for ``iteration``.
+
+        Return the lowest chain version that the worker's cluster map must have for that pull.
         """
         while True:
             reply = await self._request(RequestPull(self.spec.name, *self.me, iteration))

@@ -1,4 +1,4 @@
-"""Checks the weights, unused ranges and parameter groups that a `Compute` returns."""
+"""Validates the loss weight, the unused ranges and the parameter groups that a `Compute` returns."""
 
 from __future__ import annotations
 

@@ -37,10 +37,10 @@ compiler takes longer, and the run should know that a worker is on its way.
 
 @dataclass(slots=True)
 class _Participation:
-    """What a worker remembers about an attempt of a run, to which it may be allotted repeatedly.
+    """What a worker remembers about an attempt of a run, which it may join several times.
 
     Attributes:
-        incarnation: The last one under which it joined. The run never accepts that one again.
+        incarnation: The incarnation under which the worker last joined. The run accepts each only once.
         over: True once the run has finished, or this worker has declined it.
         declined: True if this worker failed at the run or was banned from it.
     """
@@ -50,7 +50,7 @@ class _Participation:
     declined: bool = False
 
     def next_identity(self, peer: PeerId) -> PeerId:
-        """Return the identity under which to join the run: first the peer's own, then later ones."""
+        """Return the peer's own identity for the first join, and a new incarnation afterwards."""
         last = self.incarnation
         self.incarnation = peer.incarnation if last is None else max(time.time_ns(), last + 1)
         return PeerId(peer.name, self.incarnation)
@@ -143,7 +143,10 @@ class WorkerRole:
             self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _allotted(self, peer: PeerContext) -> RunEntry | None:
-        """Return the run that the cluster map allots this worker to, unless it is done with it."""
+        """Return the run that the cluster map allots to this worker, or None.
+
+        A run that has finished, or that this worker has declined, does not count.
+        """
         run = peer.view.map.run_for(peer.me.name, self.scope)
         past = self._history.get((run.name, run.attempt)) if run is not None else None
         return None if past is not None and past.over else run

@@ -37,7 +37,7 @@ class StepPassed(Exception):
 
 @dataclass(slots=True)
 class RowCall:
-    """The rows of one call of a `SparseCompute`.
+    """The rows that one call of a `SparseCompute` reads, and the state of those reads.
 
     Attributes:
         step: The BSP step whose rows it reads; None for the newest.
@@ -67,7 +67,10 @@ class RowFetcher:
         self._current: RowCall | None = None
 
     def plan(self, call: RowCall, ids: Mapping[str, Ids]) -> None:
-        """Note the ids that a call will read; for the compute thread. Raises like `gradients`."""
+        """Record the ids that a call will read. This method runs on the compute thread.
+
+        It raises `UserError` if a table is unknown or its ids have the wrong type or shape.
+        """
         for name, own in ids.items():
             self._check_ids(name, own)
             shared = (planned for planned in call.wanted.values() if planned[0] is own)
@@ -77,7 +80,7 @@ class RowFetcher:
         """Pull the rows that `plan` has noted.
 
         Raises:
-            StepPassed: See there.
+            StepPassed: The shards no longer have the rows of the call's step.
             ParamserverError: See `paramserver.client.rows.pull_rows`.
         """
         if call.wanted:
@@ -95,7 +98,10 @@ class RowFetcher:
         return dict(zip(self._dims, pulled.weights, strict=True))
 
     async def serve(self, call: RowCall, compute: Callable[[], T], executor: Executor | None) -> T:
-        """Run ``compute`` on an executor and serve its reads; raise the error of one that failed."""
+        """Run ``compute`` on an executor, and let it read rows meanwhile.
+
+        If a read fails, this method raises that read's error once ``compute`` has returned.
+        """
         try:
             result = await self._loop.run_in_executor(executor, self._run, call, compute)
         except Exception:
@@ -132,7 +138,7 @@ class RowFetcher:
         return np.zeros((len(ids), self._dims[table]), np.float32)
 
     def _wait_for(self, call: RowCall, table: str, keys: Keys) -> Floats:
-        """Pull on the event loop, which enforces the timeout, unless the call is abandoned first."""
+        """Pull rows on the event loop, and block until they arrive or the call is abandoned."""
         pull = None
         while not call.abandoned:
             pull = pull or asyncio.run_coroutine_threadsafe(
@@ -145,7 +151,9 @@ class RowFetcher:
         raise TryAgain("the worker has left the run")
 
     def gradients(self, gradients: Mapping[str, RowGradient]) -> Rows | None:
-        """Sum the gradients of repeated ids; return None if a sum is not finite. Call it in `run`.
+        """Sum the gradients of repeated ids, and return None if a sum is not finite.
+
+        Call this method within `serve`, so that it can reuse the ids that `plan` has sorted.
 
         Raises:
             UserError: The run has no such sparse table, or an array has the wrong type or shape.

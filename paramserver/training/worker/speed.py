@@ -1,4 +1,4 @@
-"""A BSP worker's estimate of its own speed, by which the scheduler divides the work. No I/O."""
+"""Estimates a BSP worker's speed, which the scheduler uses to divide the work. It does no I/O."""
 
 from __future__ import annotations
 
@@ -8,9 +8,14 @@ from statistics import median_low
 from paramserver.scheduler.messages import Speed
 
 MIN_SAMPLES, MAX_SAMPLES, SAMPLE_SECONDS = 3, 31, 2.0
-"""An estimate uses the samples of the last seconds, within these numbers of samples."""
+"""An estimate uses the samples of the last `SAMPLE_SECONDS`, but at least `MIN_SAMPLES` of them.
+
+It never uses more than `MAX_SAMPLES`.
+"""
 MIN_WARMUP_SECONDS, MAX_WARMUP_SECONDS = 0.25, 1.0
-"""An estimate is warm after the first with `MIN_SAMPLES` samples, and after the second with one.
+"""How long a worker must compute before its estimate is warm, which means reliable.
+
+The minimum applies once there are `MIN_SAMPLES` samples, and the maximum while there are fewer.
 
 The first microbatches of a process take several times as long, for page faults and cold caches.
 """
@@ -53,7 +58,7 @@ class SpeedMeter:
         self._computing: tuple[float, int, int] | None = None
 
     def start_microbatch(self, examples: int, following: int, now: float) -> None:
-        """Record the start of a microbatch, after which ``following`` more precede the push."""
+        """Record the start of a microbatch. ``following`` more must be computed before the push."""
         self._computing = now, examples, following
 
     def end_microbatch(self, now: float, *, typical: bool) -> float:

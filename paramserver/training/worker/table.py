@@ -46,7 +46,9 @@ class WorkerTable(TableClient):
         slices: Sequence[int] | None = None,
         unused: Sequence[tuple[int, int]] = (),
     ) -> Floats | Encoded:
-        """Compress slices of a gradient for one push, with error feedback; blocks, on any one thread.
+        """Compress slices of a gradient for one push, with error feedback.
+
+        This method blocks. Any thread may call it, but only one at a time.
 
         Without compression, it returns ``gradient``, float32 [size]. ``unused`` ranges stay zero.
 
@@ -119,7 +121,11 @@ class WorkerTable(TableClient):
 
 
 class ShadowClient:
-    """Keeps a worker's shadow of each slice, and advances it by compressed differences."""
+    """Pulls compressed weights for one worker.
+
+    A shadow is an approximation of a slice that the worker holds and that the shard tracks exactly. The
+    shard sends only the compressed difference between the slice and the worker's shadow.
+    """
 
     def __init__(self, codec: SliceCodec, runner: CodecRunner, worker: str) -> None:
         self._codec, self._runner, self._worker = codec, runner, worker
@@ -164,7 +170,10 @@ class ShadowClient:
         payloads: Sequence[np.ndarray],
         out: Floats,
     ) -> None:
-        """Apply one slice at a time. A thread changes no array, so a pull may be canceled."""
+        """Update the shadows from a reply, one slice at a time, and copy them into ``out``.
+
+        Other threads only compute new arrays and never modify one, so it is safe to cancel a pull.
+        """
         for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
             async with self._decoding:
                 if old[at] == NO_SHADOW:
