@@ -43,7 +43,10 @@ class ReserveBuffers(RequestMessage[SlicesLeft]):
 
 @message(228)
 class PinSlicesReply:
-    """Reply to `PinSlices`: the update count of each slice; committed unless below a ``target``."""
+    """The reply to `PinSlices`, with the update count of each slice.
+
+    The counts are committed, unless a slice has not reached the request's ``target`` yet.
+    """
 
     updates: list[Count]
 
@@ -94,7 +97,10 @@ class WriteSlices(RequestMessage[WriteSlicesReply]):
 
 
 class LastCheckpoint(NamedTuple):
-    """A durable last checkpoint: its ``primaries`` accept no pushes while ``leaving`` is a replica."""
+    """Says that a table's final checkpoint before the peer ``leaving`` shuts down is in the storage.
+
+    The ``primaries`` that wrote it accept no pushes for as long as that peer is one of the replicas.
+    """
 
     leaving: PeerId
     primaries: list[PeerId]
@@ -102,7 +108,10 @@ class LastCheckpoint(NamedTuple):
 
 @message(231)
 class EndCheckpoint(RequestMessage[Acknowledged]):
-    """Release what a shard keeps for a checkpoint; ``last`` is set if it was the table's last."""
+    """Ask a shard to release the versions and buffers that it keeps for a checkpoint.
+
+    ``last`` is set if this was the table's final checkpoint before a shutdown.
+    """
 
     table: str
     checkpoint: Folder

@@ -1,4 +1,7 @@
-"""The checksums of a sparse table in a file: one for each page of rows, so a lookup checks few."""
+"""The checksums of a sparse table in a file.
+
+Each page of rows has its own checksum, so that a lookup need not read the whole table.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ def page_count(rows: int, dim: int) -> int:
 
 
 def page_checksums(block: RowBlock) -> npt.NDArray[np.uint64]:
-    """Return the checksum of each page of contiguous rows that begin with a page."""
+    """Return the checksum of each page in ``block``, which must start at a page boundary."""
     (keys, weights), size = block, page_rows(block.values.shape[1])
     digest = xxhash.xxh3_64_intdigest
     pages = (slice(start, start + size) for start in range(0, len(keys), size))

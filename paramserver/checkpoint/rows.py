@@ -37,7 +37,7 @@ BLOCK_BYTES = 4 << 20
 CHECKED_KEYS = 256
 """How many keys, evenly spread, are checked for their order when a file is opened."""
 SMALL_TABLE = 1 << 16
-"""Up to this many rows, all keys are checked."""
+"""The order of all keys is checked on opening if a table has at most this many rows."""
 
 Positions = npt.NDArray[np.intp]
 _Check = Callable[[Positions], None]
@@ -88,7 +88,10 @@ class RowWriter:
 
 
 def lookup_rows(keys: Keys, weights: Floats, ids: Ids, check: _Check | None = None) -> Floats:
-    """Return the rows of ``ids`` among the ``weights`` of ascending ``keys``; zeros for the others."""
+    """Return the row of each of the ``ids``, or zeros for an id that has no row.
+
+    The rows are given as ascending ``keys`` and their ``weights``. `_find` describes ``check``.
+    """
     rows = np.zeros((len(ids), weights.shape[1]), np.float32)
     found, positions = _find(keys, ids, check)
     rows[found] = weights[positions]
@@ -245,7 +248,10 @@ class MappedRows:
 
 @contextlib.contextmanager
 def dense_part(model: Path) -> Iterator[Path]:
-    """Yield a temporary name for a model's dense tensors, so that ``model`` never lacks its rows."""
+    """Yield a temporary path for a model's dense tensors, and delete that file afterwards.
+
+    The caller adds the rows while it copies the file to ``model``, so ``model`` is never incomplete.
+    """
     path = model.with_name(f".{model.name}.dense")
     try:
         yield path

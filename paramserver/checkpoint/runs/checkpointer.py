@@ -54,7 +54,7 @@ RETRY_DELAY = 0.1
 
 
 class Versioned(Protocol):
-    """A snapshot of a table, wherever its arrays are."""
+    """A snapshot of a table, which may be in this process's memory or pinned on the shards."""
 
     @property
     def versions(self) -> npt.NDArray[np.int64]:
@@ -69,7 +69,10 @@ class SnapshotTaker(Protocol[T_co]):
     """Takes a snapshot of a table."""
 
     async def __call__(self, step: int | None, *, overdue: Callable[[], bool] = ...) -> T_co:
-        """Take it at the start of ``step``, or now; see `SnapshotClient.snapshot`."""
+        """Return a snapshot at the start of ``step``, or of the current state if ``step`` is None.
+
+        `SnapshotClient.snapshot` describes ``overdue``.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +121,23 @@ class Checkpointer:
     async def take_with(self, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
         """Take a consistent snapshot without pausing training.
 
-        In BSP, the scheduler and the shards each copy their state at the start of the same step, a
-        few steps ahead, however long that takes. If the request arrives after that step, a later one
-        is tried. If the run has ended or has no workers, the current state is taken.
+        The invariant is that the weights contain every example that the scheduler's state counts as
+        trained, and in BSP no other. Otherwise a resumed run would skip examples, or in BSP train some
+        of them twice and so differ from an uninterrupted run.
+
+        In BSP, the scheduler picks a step that lies a few steps ahead. The scheduler and the shards
+        each keep their state as of the start of that step, however long the run takes to get there. If
+        a shard has passed the step before the request arrives, a later step is tried. For example, a
+        run is at step 100, and the scheduler picks step 104. The shards keep their slices after 104
+        updates, and the scheduler keeps its progress after 104 steps. Training may be at step 110 when
+        the transfer ends, but the checkpoint resumes with the minibatch of step 104.
+
+        In SSP and ASP there is no common step, so the scheduler's state is taken first and the slices
+        afterwards. Workers report a push only once it has been applied, so the slices have every push
+        that the state counts. If the state counts 500 pushes and the slices have 503, a resumed run
+        trains three minibatches again, but it skips none.
+
+        If the run has ended or has no workers, its current state is taken.
 
         Returns:
             The scheduler's state, and what ``take`` returned for it.

@@ -14,8 +14,7 @@ lists their files. In place of the two above, it then has only:
 
     model.json           what the task needs from a model file to resume, apart from the weights
 
-It is written under a hidden temporary name; all files and the directory are fsynced, and then the
-directory is renamed. A crash at any point therefore leaves the earlier checkpoints intact.
+A checkpoint is either complete or absent; `PartialCheckpoint.commit` explains how.
 """
 
 from __future__ import annotations
@@ -215,9 +214,9 @@ def write(
 
 
 class PartialCheckpoint:
-    """The stages of `write`, for a caller that adds to the files between them. All block.
+    """Performs the stages of `write` one by one, so that a caller can add rows to the files in between.
 
-    They raise `WRITE_ERRORS`.
+    All methods block. `begin` and `commit` raise one of `WRITE_ERRORS` if they fail.
 
     Attributes:
         directory: Where the files are until `commit`.
@@ -250,7 +249,19 @@ class PartialCheckpoint:
         return True
 
     def commit(self, keep: int) -> None:
-        """Complete the checkpoint, and delete all but the newest ``keep``."""
+        """Complete the checkpoint, and delete all but the newest ``keep``.
+
+        The invariant is that a checkpoint is either complete or absent, even after a power failure.
+        Otherwise a run could resume from half a checkpoint, or delete a good checkpoint in favor of a
+        broken one. The files are therefore written into a hidden directory, which readers ignore. They
+        are flushed to the disk, and only then does one atomic rename give the directory its final name.
+        Older checkpoints are rotated out only after the rename has been flushed too.
+
+        For example, run ``mnist`` has the checkpoint ``mnist-1-000000100``, and writes that of step 200
+        into ``.mnist-1-000000200.part``. If the machine crashes before the rename, the run resumes from
+        step 100, and the next `begin` deletes the leftover. If it crashes after the rename, all files
+        of step 200 are on the disk.
+        """
         partial = self.directory
         manifest = {
             "format": FORMAT,
@@ -282,7 +293,7 @@ class PartialCheckpoint:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def make_room(self, error: Exception) -> None:
-        """After a stage has failed, `discard`, and delete an older checkpoint if the disk is full.
+        """Clean up after a failed stage. If the disk is full, delete an older checkpoint to make room.
 
         Raises:
             NotReady: Beginning again would not help.
@@ -294,7 +305,10 @@ class PartialCheckpoint:
 
 
 def _free_space(parent: Path) -> bool:
-    """If another checkpoint does not fit, delete the oldest of several; return True if deleted."""
+    """Delete the oldest checkpoint if the disk has no room for another, and return True if so.
+
+    The newest checkpoint is never deleted.
+    """
     with contextlib.suppress(OSError, ValueError):  # there may be no checkpoint yet
         newest, *older = list_checkpoints(parent)
         size = sum(path.stat().st_size for path in newest.iterdir())

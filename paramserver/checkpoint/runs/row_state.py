@@ -117,7 +117,10 @@ async def _extending(
 
 @dataclass(frozen=True, slots=True)
 class _SavedRecords:
-    """The `RowSource` of a checkpoint: ``rows`` has the first columns, and ``state`` any others."""
+    """Reads the records of a sparse table from a checkpoint; implements `RowSource`.
+
+    The first columns of each record come from ``rows``, and any remaining columns from ``state``.
+    """
 
     rows: MappedRows
     width: int
@@ -179,9 +182,10 @@ def saved_rows(spec: TableSpec, model: Path, state: Path) -> list[RowSource]:
 
 
 def warm_rows(spec: TableSpec, tables: Mapping[str, MappedRows]) -> list[RowSource | None]:
-    """Return the records of each store for a warm start from a model's sparse tables.
+    """Return the initial records of each store of rows, for a warm start from a model's ``tables``.
 
-    Only those with the name and the dimension of one of ``spec`` are used.
+    A table of the model is used only if ``spec`` has a sparse table with the same name and dimension.
+    The other stores get None, and start empty.
     """
     sources: list[RowSource | None] = [
         _WarmRecords(tables[name], rows)

@@ -1,6 +1,8 @@
 """Streams all rows of a table from its shards and back, a few megabytes at a time.
 
-A ``store`` is a position in `paramserver.shard.rows.partition.store_widths`.
+A slice keeps its rows in stores: one for each sparse table, and one for the ids that each table with
+admission has not admitted yet. An argument ``store`` is an index into
+`paramserver.shard.rows.partition.store_widths`.
 """
 
 from __future__ import annotations
@@ -100,7 +102,9 @@ class PinnedRows:
     async def blocks(
         self, store: int, counts: Sequence[int], columns: int
     ) -> AsyncIterator[RowBlock]:
-        """Yield the first ``columns`` of a store's rows by ascending key, given their `count`.
+        """Yield the first ``columns`` of a store's rows, in the order of their keys.
+
+        ``counts`` is what `count` returned for that store.
 
         Raises:
             RequestFailed: See `count`.
@@ -156,7 +160,7 @@ class RowSource(Protocol):
         """The columns of a record."""
 
     def offsets(self, slices: int) -> list[int]:
-        """Return the positions at which the records divide; see `spec.rows.slice_offsets`."""
+        """Return the positions at which the records are divided among ``slices`` slices."""
 
     def read(self, start: int, stop: int) -> RowBlock:
         """Return the records at positions ``[start, stop)``."""

@@ -1,6 +1,7 @@
-"""Takes the checkpoints of the tables whose first slice has this shard as its primary.
+"""Takes the checkpoints of durable tables. The primary of a table's first slice is in charge of it.
 
-It needs neither the leader nor the coordinator, so it also works while the cluster shuts down.
+A checkpoint needs neither the leader nor the coordinator, so it also works while the cluster shuts
+down.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ from paramserver.shard.store import SliceStore
 log = logging.getLogger(__name__)
 
 KEPT_CHECKPOINTS = 2
-"""Checkpoints kept per table. The older one makes room before the next is written."""
+"""The number of checkpoints per table. The older one is deleted before the next is written."""
 MAX_PERIODIC = 4
 """The number of tables of which a shard takes periodic checkpoints at a time."""
 MAX_EXACT_FAILURES = 5
-"""Failures in a row after which the slices of an ASP table may be stored at different updates."""
+"""After this many failures in a row, an ASP table's slices may be stored at different versions."""
 QUIET_FAILURES = 3
-"""Failures in a row that are not logged, because failovers and restores cause them."""
+"""This many failures in a row cause no warning, because failovers and restores cause a few."""
 MAX_ABANDONED = 16
 
 
@@ -216,7 +217,7 @@ class TableCheckpointer:
         self._wake()
 
     async def _report(self) -> None:
-        """Have the times of checkpoints recorded in the map, in at most one write per second."""
+        """Send the times of new checkpoints to the leader, at most once per second, until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             if not self._unreported or (leader := self.leader()) is None:

@@ -5,10 +5,19 @@
     tables/FOLDER/slices/SEGMENT-NUMBER-WRITER/INDEX.safetensors  with any rows: see `transfer`
 
 A checkpoint is committed by creating its manifest at the next position, which only one writer can
-do. Each restore starts a new segment, and first seals the earlier ones by taking their next position,
-as in CORFU (Balakrishnan et al. 2012). So a shard that survived in a partition can commit nothing
-once the table has been restored elsewhere. Seals and tombstones are empty, so that a table can be
-restored and dropped on a full disk.
+do. The manifest is created after all slices, so a checkpoint is either complete or absent.
+
+The invariant is that an earlier writer can commit nothing once the table has been restored elsewhere.
+Otherwise a shard that survived in a partition could make its stale weights the newest checkpoint. Each
+restore therefore starts a new segment of the log, and first seals the earlier segments by taking their
+next position, as in CORFU (Balakrishnan et al. 2012).
+
+For example, shard A has committed position 0-4, and is then cut off from the cluster but not from the
+storage. The cluster restores the table on shard B, which creates the seal 0-5 and loads checkpoint 0-4.
+When A tries to commit at 0-5, the file exists already. A finds that the log has moved on to segment 1,
+and raises `Fenced`. Had A been faster, B would have sealed 0-6 and loaded A's checkpoint 0-5.
+
+Seals and tombstones are empty files, so that a table can be restored and dropped on a full disk.
 """
 
 from __future__ import annotations
@@ -117,7 +126,7 @@ class SliceFiles:
         )
 
     def not_shared(self) -> StorageFailed:
-        """Return the error for a checkpoint that all shards wrote, but that is not complete."""
+        """Return the error for slices that the shards have written, but that this shard cannot see."""
         return StorageFailed(
             f"slices that other shards wrote are not in {self.location}: cluster.storage must be "
             "the same folder or bucket on all shards"

@@ -1,4 +1,4 @@
-"""The requests with which a checkpoint's leader has the primaries of a table store their slices."""
+"""Sends the requests that make the primaries of a table pin and store their slices."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from paramserver.shard.messages import SliceRef
 T = TypeVar("T")
 
 MIN_RESERVED_SIZE = 1 << 22
-"""The number of weights from which page faults would delay a push noticeably."""
+"""Tables with at least this many weights reserve buffers, or page faults would delay a push."""
 
 
 class Primaries:

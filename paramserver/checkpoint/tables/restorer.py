@@ -83,7 +83,9 @@ class Restorer:
         return Response(Acknowledged())
 
     async def drop_checkpoints(self, name: str, attempt: int) -> None:
-        """Delete a table's checkpoints. This comes before dropping it, or a restart could undo that.
+        """Delete a table's checkpoints.
+
+        The leader does this before it drops the table, or a restart of the cluster could restore it.
 
         Raises:
             NotReady, RequestFailed: No shard could delete them.
@@ -165,7 +167,10 @@ class Restorer:
             await asyncio.sleep(self.config.timeout)
 
     def _awaits_shards(self, tables: Mapping[str, StoredTable]) -> bool:
-        """Return True while more shards may join: the first ones may be too small for the tables."""
+        """Return True if the restore should wait for more shards to join.
+
+        The shards that have joined so far may not have enough memory for the tables.
+        """
         shards, wanted = self._shards(), max((t.shards for t in tables.values()), default=0)
         if len(shards) >= wanted:
             return False

@@ -20,7 +20,7 @@ _NAME = re.compile(r"([0-9]{1,10})-([0-9]{1,10})-([0-9]{1,18})-(.+)")
 
 
 class CheckpointId(NamedTuple):
-    """Identifies a try to checkpoint a run; as a string, it is the folder of the slices."""
+    """Identifies one try to checkpoint a run. Its string form names the folder of the slices."""
 
     tenure: int
     attempt: int
@@ -52,8 +52,8 @@ class RunSlices(SliceFiles):
 
         Args:
             tenure: The caller's tenure. Later tenures are spared, so a replaced driver does no harm.
-            step: Only checkpoints of earlier steps are deleted. So a call that is delayed spares
-                newer ones, and a driver that starts from scratch those that are further along.
+            step: Only checkpoints of earlier steps are deleted. Neither a delayed call nor a driver
+                that starts from scratch can therefore delete a checkpoint that is further along.
             keep: The attempt and step of each checkpoint that is still needed.
         """
         prefix, garbage = f"{self._prefix}/slices", []

@@ -99,7 +99,7 @@ class DurableTables:
             self._calls.close()
 
     def begin_shutdown(self) -> None:
-        """Note that this peer will exit, so that a table that another peer paused stays paused."""
+        """Record that this peer is about to exit. From now on, paused tables stay paused on it."""
         self._writer.shutting_down = True
 
     async def save(self, tables: Iterable[str]) -> None:

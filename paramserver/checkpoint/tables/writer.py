@@ -56,7 +56,9 @@ class _Session:
 
 @dataclass(slots=True)
 class _Pause:
-    """Keeps pushes from a table, so that its last checkpoint has all that were acknowledged.
+    """The state of a table that accepts no pushes, because one of its replicas is shutting down.
+
+    The pause ensures that the table's final checkpoint contains every acknowledged push.
 
     Attributes:
         attempt: The table's attempt.
@@ -134,7 +136,10 @@ class SliceWriter:
 
     @handles(ReserveBuffers)
     async def _reserve(self, request: Request[ReserveBuffers]) -> Response:
-        """Allocate off the event loop what the first push after the pin would allocate on it."""
+        """Allocate the buffers that the first push after the pin will need.
+
+        The allocation happens on a thread here, whereas the push would do it on the event loop.
+        """
         table, now = self.store.table(request.message.table), asyncio.get_running_loop().time
         slices, deadline = [*table.slices.values()], now() + self._wait
         updates = sum(slice_.n for slice_ in slices)
@@ -201,7 +206,10 @@ class SliceWriter:
         self._pinned_at[work.table] = sum(work.first)
 
     async def _confirm(self, request: Request[PinSlices], work: PinWork) -> None:
-        """Wait for the backups: a deposed primary lacks pushes that its successor acknowledged."""
+        """Wait until the backups confirm that this shard is still the primary of the pinned slices.
+
+        A primary that has been replaced would lack the pushes that its successor has acknowledged.
+        """
         table = work.table
         if not await request.wait_until(
             _confirmation(table, work), self.applier.published, self._wait, lambda: _sent(table)
@@ -254,7 +262,10 @@ class SliceWriter:
     async def _write_slices(
         self, session: _Session, message: WriteSlices
     ) -> list[SliceFile] | ParamserverError:
-        """Write the chosen versions. An error is returned, because nobody may be left to ask."""
+        """Write the chosen version of each pinned slice, and return the files.
+
+        An error is returned rather than raised, because no request may be waiting for this task.
+        """
         work, files, folder = session.work, {}, message.folder or message.checkpoint
 
         async def write(slices: Iterator[Slice]) -> None:
@@ -302,7 +313,7 @@ class SliceWriter:
                 return False
 
     async def _poll(self, condition: Callable[[], bool], rounds: int = 50) -> None:
-        """Wait briefly for a condition of which small pushes notify nobody."""
+        """Wait briefly for a condition by polling it, because small pushes send no notification."""
         for _ in range(rounds):
             if await self.applier.published.until(condition, self._wait / rounds):
                 return
@@ -328,7 +339,10 @@ class SliceWriter:
         self._apply_pauses()
 
     def _apply_pauses(self) -> None:
-        """Pause the tables, also newly promoted slices, until the leaving replicas are replaced."""
+        """Keep each paused table from accepting pushes until its leaving replicas have been replaced.
+
+        This also covers the slices of which this shard has just become the primary.
+        """
         cluster_map = self.view.map
         for name, pause in [*self._pauses.items()]:
             entry = cluster_map.tables.get(name)

@@ -5,4 +5,6 @@
     model.safetensors, …            the run's other files, as ordinary objects
 
 Only the index makes a checkpoint visible, and only the driver that holds the lock can change it.
+
+`uploader` decides what to copy and when. Start reading there.
 """

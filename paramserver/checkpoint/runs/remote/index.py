@@ -1,7 +1,14 @@
-"""``run.json``: which checkpoints and files belong to a run, and which driver may write them.
+"""The index ``run.json``, which lists a run's checkpoints and files and names the driver that owns it.
 
-It changes only by conditional writes. Clocks decide when a silent driver may be replaced, but safety
-does not depend on them: a driver that was replaced fails its next write.
+The invariant is that only the driver that the index names can make a checkpoint visible. Otherwise a
+driver that was frozen could replace its successor's checkpoints with older ones. The index therefore
+changes only by conditional writes, and each driver uploads checkpoints into folders that carry its own
+ID. Clocks decide when a silent driver may be replaced, but safety does not depend on them.
+
+For example, driver A reads revision 7 of the index and freezes. After `LEASE` seconds, driver B takes
+the lock by writing revision 8. A wakes up and tries to add its checkpoint, on the condition that the
+index is still revision 7. The store refuses. A reads the index again, finds B's ID, and raises
+`LockLost`. B later deletes A's folder, because the index does not list it.
 """
 
 from __future__ import annotations

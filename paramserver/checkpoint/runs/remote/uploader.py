@@ -34,7 +34,10 @@ POLL_INTERVAL = 0.2
 MIN_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 15.0
 WARNING_INTERVAL = 300.0
 PART_TIMEOUT = timedelta(seconds=120)
-"""For sending one part and getting the reply: the client cannot see progress within a request."""
+"""The time allowed for sending one part and receiving the reply.
+
+It is long because the client cannot observe progress within a request.
+"""
 MAX_MULTIPART_PARTS = 9000
 _FILE_NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,200}")
 _CHECKPOINT_KEY = re.compile(r"([^/]+-[0-9]+-[0-9]+\.[0-9a-f]+)/(manifest\.json|parts/[^/]+)")
