@@ -1,7 +1,12 @@
-"""Diagnoses this machine: what works, how fast it is, and what is missing.
+"""Diagnoses a machine and its connections to a cluster, for ``paramserver doctor``.
 
-`checks` has one module per topic. Device code and network servers run in subprocesses with a
-timeout; see `paramserver.monitor.doctor.probe_process`.
+The health of a running cluster is assessed by `paramserver.monitor.health` instead.
+
+- `checks` has a module for each check of this machine. Start reading at `run_checks` below.
+- `findings` formats the report.
+- `probe_process` runs `device_probe` and `network_probe` in subprocesses with a timeout.
+- `cluster` tests the connections to and from each peer, and `dial_back` is the peers' side of that.
+- `links` and `measurement` measure the speed of links, with the requests in `messages`.
 """
 
 from __future__ import annotations

@@ -31,7 +31,11 @@ MAX_CONCURRENT_TESTS = 32
 
 
 class _Result(NamedTuple):
-    """The test of one member: why it cannot be reached, or else its attempt to connect back."""
+    """The result of testing the connections to and from one member.
+
+    ``error`` says why this machine cannot reach the member. Otherwise ``back`` describes the member's
+    attempt to connect back, or ``refusal`` says why it made none.
+    """
 
     member: MemberInfo
     error: str | None = None
@@ -159,7 +163,11 @@ def _report_connections(findings: Findings, results: Sequence[_Result], port: in
 def _report_name(
     findings: Findings, results: Sequence[_Result], name: str, *, chosen: bool
 ) -> None:
-    """Report the peers for which ``name`` does not lead here; a problem if the user has chosen it."""
+    """Report the peers that do not resolve the host name ``name`` to this machine.
+
+    A name that does not resolve at all is a problem if the user has ``chosen`` it, and otherwise a
+    note.
+    """
     lookups = {r.member.name: r.back.resolves for r in results if r.back and not r.same_host}
     if unknown := [peer for peer, found in lookups.items() if found == "nothing"]:
         text = f"{', '.join(unknown)} cannot resolve {name}, which a shard here would advertise"

@@ -24,14 +24,14 @@ MAX_PEERS = 3
 
 
 class MeasuredCluster(NamedTuple):
-    """A ``cluster``, and the slowest of the ``links`` that were measured, by peer."""
+    """The size of a running ``cluster``, and the measured ``links`` to some of its peers, by name."""
 
     cluster: Cluster
     links: dict[str, Link]
 
     @property
     def link(self) -> Link:
-        """The lowest rate, with the longest round trip."""
+        """The worst case of all links, which combines the lowest rate and the longest round trip."""
         rates, round_trips = zip(*self.links.values(), strict=True)
         return Link(min(rates), max(round_trips))
 

@@ -20,7 +20,10 @@ from paramserver.rpc.requests import Request, Response
 TRIPS = 5
 FIRST_BYTES = 32 << 10
 TRANSFER_SECONDS, TRANSFER_TRIPS = 0.15, 4
-"""Transfers grow until one takes this many seconds and round trips, which ends TCP's slow start."""
+"""A measurement enlarges its transfers until one takes this many seconds and round trips.
+
+By then, TCP's slow start no longer distorts the rate.
+"""
 
 
 @cache
@@ -58,7 +61,11 @@ async def measure_link(channel: Channel, timeout: float) -> Link:
 
 
 async def measure_rate(transfer: Callable[[int], Awaitable[float]], trip: float) -> float:
-    """Return the bytes per second of ``transfer``, which returns its seconds for a size in bytes."""
+    """Return a link's rate in bytes per second.
+
+    ``transfer`` sends the given number of bytes and returns the seconds that this took. ``trip`` is the
+    link's round trip in seconds.
+    """
     size, enough = FIRST_BYTES, max(TRANSFER_SECONDS, TRANSFER_TRIPS * trip)
     while (seconds := await transfer(size)) < enough and size < MAX_REPLY_BYTES:
         size = min(size * (4 if seconds < enough / 2 else 2), MAX_REPLY_BYTES)

@@ -21,7 +21,7 @@ from paramserver.training.result import Result
 
 
 class PageHost(PeerContext, Protocol):
-    """A peer with a status page: its address, the token that it requires, and its run."""
+    """The parts of a peer that `RunPage` needs to show a run on the peer's status page."""
 
     status_address: str
     status_token: str | None

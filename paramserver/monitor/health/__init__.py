@@ -1,1 +1,9 @@
-"""The health of a cluster: what is wrong, and which peer causes it."""
+"""Finds out what is wrong with a cluster, and which peer is the cause.
+
+This package only reports problems. The leader in `paramserver.cluster` repairs them.
+
+- `monitor` collects each peer's report and distributes the leader's assessment. Start reading there.
+- `assessment` derives the problems from the reports and the cluster map.
+- `slow_link` finds a host whose link slows training down.
+- `row_usage` adds up the sizes of sparse tables.
+"""

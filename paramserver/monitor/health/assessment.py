@@ -1,4 +1,4 @@
-"""The leader's assessment of the cluster's health: what is wrong, and which peer is why. No I/O."""
+"""The leader's assessment of what is wrong with the cluster, and which peer is the cause. No I/O."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MAX_NAMES = 3
 MAX_PEERS = 16
 MAX_MESSAGE_LENGTH = 1000
 NEARLY_FULL = 0.9
-"""The fraction of its memory from which a shard with sparse tables has a problem."""
+"""A shard with sparse tables is reported once it uses this fraction of its memory."""
 
 
 class HealthReport(BaseModel):

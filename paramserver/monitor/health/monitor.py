@@ -205,7 +205,10 @@ class HealthMonitor:
         return ShardRows(used=memory.used, limit=int(memory.limit), tables=tables)
 
     def _log_changes(self, *, driver: bool) -> None:
-        """Log new problems and resolved ones. A driver's terminal shows only those due to a peer."""
+        """Log the problems that are new and those that have been resolved.
+
+        A driver logs only the problems that a particular peer causes, to keep its terminal quiet.
+        """
         shown = {problem["kind"] for problem in self._logged}
         problems = [
             problem

@@ -13,7 +13,7 @@ MAX_COUNTS = 4096
 
 
 class RowCount(TypedDict):
-    """Some ``rows``, and their ``bytes`` in memory: ids, weights, optimizer state and index."""
+    """A number of ``rows``, and their ``bytes`` in memory with ids, optimizer state and index."""
 
     rows: int
     bytes: int
@@ -25,8 +25,8 @@ class SparseTableDocument(TypedDict):
     Attributes:
         dim: The number of weights in a row.
         optimizer: The name of its optimizer.
-        rows: The number of rows, including expired ones that are not freed yet. Like the next two,
-            it is None unless all slices are reported.
+        rows: The number of rows, including expired ones that are not freed yet. Like ``bytes`` and
+            ``skew``, it is None unless all slices are reported.
         bytes: The memory of one replica.
         skew: The rows of the largest shard over the mean; 1 is even. None without rows.
         shards: The part of each shard that has reported, by name.
@@ -78,7 +78,7 @@ def describe_rows(
 
 
 def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
-    """Leave out the smallest tables, as far as `MAX_COUNTS` requires."""
+    """Return the shards' reports with at most `MAX_COUNTS` counts, preferring the largest tables."""
     sizes: dict[str, tuple[int, int]] = {}
     for report in reports.values():
         for table, part in report["tables"].items():

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 ENOUGH_ROUNDS = 24
-"""The outer optimizer's momentum needs dozens of rounds to pay off."""
+"""The fewest rounds that a run should have. The outer optimizer's momentum needs dozens."""
 LOCAL_STEPS = (10, 20, 30, 50, 75, 100, 150, 200, 300, 500)
-"""The paper's range ends at 500 (Douillard et al. 2023)."""
+"""The numbers of local steps to consider. Douillard et al. (2023) use up to 500."""
 
 
 def allowed_local_steps(minibatches: int, workers: int) -> list[int]:
-    """Return the `LOCAL_STEPS` with which ``workers`` make enough rounds of a run's ``minibatches``."""
+    """Return the `LOCAL_STEPS` that give a run at least `ENOUGH_ROUNDS` rounds.
+
+    The run has ``minibatches`` minibatches in total, which ``workers`` workers share.
+    """
     return [steps for steps in LOCAL_STEPS if steps * workers * ENOUGH_ROUNDS <= minibatches]

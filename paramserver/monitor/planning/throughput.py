@@ -23,10 +23,16 @@ BYTE_SECONDS = 1e-9
 REPORT_SECONDS = 0.0005
 """The scheduler's CPU time for a report, with its replication."""
 BURST_EFFICIENCY, RESTART_TRIPS = 0.92, 1
-"""Transfers that start and stop reach this part of a link's rate, and a BSP step loses this many
-round trips until TCP is up to speed again. Fitted to `scripts/bench slowlink`."""
+"""Corrections for TCP's behavior with bursts, fitted to `scripts/bench slowlink`.
+
+Transfers that start and stop reach the fraction `BURST_EFFICIENCY` of a link's rate. Each BSP step also
+loses `RESTART_TRIPS` round trips until TCP is up to speed again.
+"""
 NEGLIGIBLE_COMPUTE = 0.1
-"""Below this ratio of a microbatch to its transfers, noise makes equal workers seem unequal."""
+"""A microbatch's compute time is negligible below this fraction of the time of its transfers.
+
+Noise then makes equal workers seem unequal, so the scheduler may leave some of them out.
+"""
 OUTER_STEP_PASSES = 6
 """DiLoCo's outer step and its checksum take about as long as this many additions."""
 
@@ -44,7 +50,7 @@ Bottleneck = Literal[
 
 
 class _Time(dict[Bottleneck, float]):
-    """Seconds that follow one another, by cause."""
+    """A duration in seconds, broken down by what the time is spent on."""
 
     def __add__(self, other: _Time) -> _Time:
         return _Time({cause: self.get(cause, 0) + other.get(cause, 0) for cause in self | other})
@@ -96,7 +102,11 @@ class Prediction:
 
 
 class _Pace(NamedTuple):
-    """The ``time`` of an ``exchange``, in which all workers together ``compute`` ``examples``."""
+    """The speed of a run.
+
+    One ``exchange`` takes ``time``. In it, all workers together train ``examples`` examples and spend
+    ``compute`` seconds on computing.
+    """
 
     exchange: Exchange
     time: _Time
@@ -146,7 +156,7 @@ def is_predictable(spec: RunSpec) -> bool:
 
 
 class _Costs:
-    """The parts of an exchange in which ``workers`` take part, and each mode's order of them."""
+    """Computes the duration of an exchange among ``workers`` workers, with one method for each mode."""
 
     def __init__(
         self, spec: RunSpec, cluster: Cluster, workers: int, link: Link, timings: Timings
@@ -184,7 +194,11 @@ class _Costs:
         return spec.local_steps * timings.local_step(examples)
 
     def bsp(self) -> _Pace:
-        """A step computes, pushes, updates and pulls in turn; its replication overlaps the next."""
+        """Return the pace of BSP.
+
+        A step computes, pushes, updates and pulls in turn, and its replication overlaps with the next
+        step.
+        """
         spec, timings, exchange = self._spec, self._timings, self._exchange
         count, pushes = exchange.microbatches, exchange.pushes / self._workers
         microbatch = self._microbatch()
@@ -208,7 +222,10 @@ class _Costs:
         return _Pace(exchange, _longest(path, replication), count * microbatch, examples)
 
     def asynchronous(self) -> _Pace:
-        """A worker pushes one minibatch and pulls for another while it computes a third."""
+        """Return the pace of SSP and ASP.
+
+        A worker pushes one minibatch and pulls the weights for another while it computes a third.
+        """
         spec, timings, exchange, workers = self._spec, self._timings, self._exchange, self._workers
         gradient = timings.gradient(spec.batch_size)
         shard = self._shard_work(2 * workers, workers, shadows=workers)
@@ -230,7 +247,11 @@ class _Costs:
         return _Pace(exchange, time, minibatches * gradient, minibatches * spec.batch_size)
 
     def diloco(self) -> _Pace:
-        """A fragment has a whole round for its exchange, unless the workers wait for it."""
+        """Return the pace of DiLoCo.
+
+        With overlap, a fragment has a whole round for its transfers. Otherwise the workers wait for
+        them.
+        """
         spec, timings, exchange, workers = self._spec, self._timings, self._exchange, self._workers
         assert spec.diloco is not None
         compute = spec.local_steps * timings.local_step(spec.batch_size)
@@ -282,7 +303,10 @@ class _Costs:
         return _longest(worker, outgoing, incoming)
 
     def _chain(self, done: int) -> _Time:
-        """Return the time to pass an update down a chain and acknowledge it, but for ``done`` hops."""
+        """Return the time to pass an update down a chain and acknowledge it.
+
+        The transfers of the first ``done`` hops are not counted.
+        """
         hops = max(self._hops - done, 0)
         return _Time(replication=hops * self._hop, latency=self._hops * self._link.round_trip)
 

@@ -29,7 +29,7 @@ class Link(NamedTuple):
 
 
 class CodecTimings(NamedTuple):
-    """Seconds to ``encode`` the whole table with error feedback, and to ``decode`` it."""
+    """The seconds needed to ``encode`` the whole table with error feedback, and to ``decode`` it."""
 
     encode: float = 0.0
     decode: float = 0.0
@@ -58,7 +58,11 @@ class Timings:
     contention: float
 
     def gradient(self, examples: float) -> float:
-        """Return the seconds of a gradient: interpolated, and proportional above the largest size."""
+        """Return the seconds that a gradient of this many examples takes.
+
+        The time is interpolated between the measured sizes, and grows proportionally beyond the
+        largest.
+        """
         for (low, at_low), (high, at_high) in pairwise(
             [(0, self.gradients[0][1]), *self.gradients]
         ):

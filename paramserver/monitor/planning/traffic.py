@@ -33,7 +33,7 @@ class Cost(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Equal machines, each with one peer.
+    """A cluster of identical machines, each of which runs one peer.
 
     Attributes:
         workers: The number of workers.
@@ -55,7 +55,9 @@ class Cluster:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """A BSP step, a DiLoCo round, or in SSP and ASP one push and one pull by every worker.
+    """The unit of communication that a run repeats, and what is sent in it.
+
+    An exchange is a step in BSP, a round in DiLoCo, and one push and pull per worker in SSP and ASP.
 
     Attributes:
         cluster: The machines.
@@ -108,7 +110,7 @@ class Exchange:
 
 
 def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: bool) -> Exchange:
-    """Return the exchange of ``workers`` with a table, in DiLoCo ``rounds`` or else in steps."""
+    """Return the `Exchange` between ``workers`` workers and a table. ``rounds`` selects DiLoCo."""
     size = table.size * ITEMSIZE
     pushed = pulled = size if table.compression is None else sum(SliceCodec(table).sizes)
     replicated = (1 + state_count(table.optimizer.name)) * size

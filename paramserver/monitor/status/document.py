@@ -1,4 +1,4 @@
-"""The status document: one typed snapshot of a cluster, of which all other forms are rendered. No I/O.
+"""The status document, a typed snapshot of a cluster from which all other forms are rendered.
 
 A peer serves it as JSON and as the source of its page, and ``paramserver status --json`` prints it.
 `paramserver.monitor.status.text` and `paramserver.monitor.status.metrics` render the same document.
@@ -23,7 +23,10 @@ VERSION = 3
 
 
 class CheckpointAge(TypedDict):
-    """The ``age`` in seconds of a run's last checkpoint or, unless one was ``saved``, its attempt."""
+    """The ``age`` of a run's last checkpoint, in seconds.
+
+    If no checkpoint has been ``saved``, it is the time since the run's current attempt started.
+    """
 
     age: float
     saved: bool

@@ -57,7 +57,10 @@ class Curves:
 
 
 def _section(name: str, pretraining: str | None) -> str:
-    """Keep a layer's reconstruction error out of the curve of the training loss."""
+    """Return the prefix of a curve's name.
+
+    Pretraining gets its own prefix, so that a layer's reconstruction error is not shown as the loss.
+    """
     return name if pretraining is None else f"pretraining/{pretraining}/{name}"
 
 

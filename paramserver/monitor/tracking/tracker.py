@@ -41,7 +41,7 @@ class Writer(Protocol):
 class Tracker:
     """An event sink that passes a run's curves to a `Writer`. Call `close` after the run.
 
-    A writer that fails or falls behind loses points, which costs one warning.
+    If the writer fails or falls behind, points are dropped, and the user is warned once.
 
     Args:
         writer: It is not used before the first event.

@@ -1,1 +1,8 @@
-"""The checks of ``paramserver doctor``, one module per topic."""
+"""The checks that ``paramserver doctor`` runs on this machine.
+
+Each check reports to a `Findings` object. The checks of a cluster are in `doctor.cluster`.
+
+- `versions`, `system` and `names` check the installation. `versions` is the simplest example.
+- `ports` and `network` check loopback connections and measure their speed.
+- `devices` benchmarks each device, `correctness` verifies its results, and `tune` autotunes it.
+"""
