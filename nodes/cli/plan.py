@@ -135,7 +135,10 @@ def plan(
 
 
 def _counted(peers: int | None, workers: int | None, shards: int | None) -> Cluster | None:
-    """Return the cluster that the options describe, but for its replicas; None if there are none."""
+    """Return the cluster that the options describe, or None if none of them is given.
+
+    The caller fills in the number of replicas.
+    """
     for name, count in (("peers", peers), ("workers", workers), ("shards", shards)):
         if count is not None and not 0 < count <= MAX_PEERS:
             raise UserError(f"--{name} {count}: must be from 1 to {MAX_PEERS:,}")
@@ -149,7 +152,7 @@ def _counted(peers: int | None, workers: int | None, shards: int | None) -> Clus
 
 
 def _configured(recipe: Recipe) -> Cluster:
-    """Return the recipe's own cluster, if it has one."""
+    """Return the cluster that the recipe configures, or a cluster of `DEFAULT_PEERS` peers."""
     cluster = recipe.cluster
     if cluster.dedicated or "peers" in cluster.model_fields_set:
         return Cluster(cluster.worker_count, cluster.shard_count, 1, not cluster.dedicated)

@@ -162,7 +162,10 @@ class Foreground:
 
 @contextlib.contextmanager
 def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterator[Foreground]:
-    """The body of a command that trains: print and save its result, and exit as the run ended."""
+    """Wrap the body of a command that trains, and print and save its result afterwards.
+
+    If the run was stopped, the process exits by the signal that stopped it, or else with an error.
+    """
     from nodes.run.session import record_outcome
 
     watched = not json_ and progress is not ProgressMode.NONE and in_terminal()

@@ -29,7 +29,7 @@ UsageError: type[Exception] = next(
 """Click's base exception, looked up indirectly because Typer does not export it."""
 EXTRA_ARGUMENTS = "Got unexpected extra argument(s)"
 SHARD_OPTIONS = ("--embedded", "--join", "--zookeeper", "--roles", "--config")
-"""Options that show that a user of ``serve``, the prediction service, wants to start a shard."""
+"""Options of ``start``. A user who passes one to ``serve`` is told to use ``start`` instead."""
 
 
 _exit_callbacks: list[Callable[[], None]] = []
@@ -154,7 +154,10 @@ def _usage_text(error: BaseException) -> str:
 
 
 def _key_hint(context: Any, option: str) -> str:
-    """Return an error suffix if ``option`` is named like a key that the examples set, or ""."""
+    """Return a hint to use ``--set`` if the unknown ``option`` is named like a key, or else "".
+
+    Only the keys that appear in the command's examples are considered.
+    """
     keys = re.findall(r"--set ([\w.]+)=", context.command.epilog or "")
     hints = {f"--{key.rpartition('.')[2]}": f" (use --set {key}=VALUE)" for key in keys}
     return hints.get(option, "")

@@ -26,7 +26,7 @@ from paramserver.training.driver.ownership import discard
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
 Outcome = tuple[Literal["ended", "discarded", "dequeued", "stopping"], str]
-"""What `stop` did to a run: one word for ``--json``, and the predicate of a sentence."""
+"""What `stop` did to a run, as a word for ``--json`` and as text to print after the run's name."""
 
 
 def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
@@ -128,7 +128,10 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
 
 
 async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
-    """Wait until a stored run has ended, or its submitter drives it: that reads no storage."""
+    """Wait until a stored run has ended, or until it turns out to be driven by its submitter.
+
+    A submitter does not read stop requests from the storage, so the caller must stop it directly.
+    """
     said = None
     while (state := found.state) and not state.ended and not (state.attached and found.driven):
         if state.attached:
