@@ -14,3 +14,65 @@ The kernels themselves are in `paramserver_kernels`. PyTorch and JAX scripts are
 - `planning` implements `paramserver plan`, which chooses a recipe's settings for a cluster.
 - `interop` connects the built-in models to Keras, ONNX and Spark.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from nodes.builtin.data.analysis.dataset import analyze_dataset
+    from nodes.builtin.data.analysis.tabular import analyze_tabular
+    from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
+    from nodes.builtin.data.config import TABULAR_FORMATS, parse_column
+    from nodes.builtin.data.dataset import Dataset
+    from nodes.builtin.data.remote.mirror import local_path, local_sources
+    from nodes.builtin.data.schema import Schema
+    from nodes.builtin.data.sources import load_dataset, resolve_paths
+    from nodes.builtin.data.tabular.model_inputs import load_pipeline
+    from nodes.builtin.driver.detached.downloading import (
+        belongs_to,
+        check_directory,
+        download_run,
+        read_result,
+    )
+    from nodes.builtin.driver.detached.successor import SuccessorSession
+    from nodes.builtin.driver.resume import recipe_of, without_operators_rate
+    from nodes.builtin.driver.session import TrainingSession
+    from nodes.builtin.inference.evaluation import evaluate_model, open_forward
+    from nodes.builtin.inference.generation import generate
+    from nodes.builtin.inference.inputs import open_inputs
+    from nodes.builtin.inference.metrics_text import (
+        describe_baseline,
+        format_report,
+        format_test_summary,
+        format_warnings,
+    )
+    from nodes.builtin.inference.serving.predictor import Predictor
+    from nodes.builtin.inference.serving.service import PredictionService
+    from nodes.builtin.inference.trained import TrainedModel, load
+    from nodes.builtin.interop.library import export_onnx, import_keras
+    from nodes.builtin.models.file import MODEL_FILE, read_tabular_schema
+    from nodes.builtin.models.model import Model
+    from nodes.builtin.models.pretraining.plan import Pretraining
+    from nodes.builtin.models.summary import summarize
+    from nodes.builtin.planning.choice import Planner
+    from nodes.builtin.planning.measure import measure_step
+    from nodes.builtin.planning.report import PlanReport
+    from nodes.builtin.planning.units import parse_bandwidth, parse_latency
+    from nodes.builtin.planning.variants import find_variants
+    from nodes.builtin.recipe.config import Recipe
+    from nodes.builtin.recipe.loading import (
+        SUFFIXES,
+        bundled_recipe_text,
+        bundled_recipes,
+        is_data_path,
+        load_recipe,
+        recipe_name,
+    )
+    from nodes.builtin.search.journal import JOURNAL_FILE
+    from nodes.builtin.search.report import SearchResult, format_score, format_table
+    from nodes.builtin.search.session import SearchSession, record_error
+    from nodes.builtin.search.space import format_point, parse_options, parse_space
+    from nodes.builtin.worker.backend import RecipeBackend
+else:
+    __getattr__ = lazy_exports(__name__)

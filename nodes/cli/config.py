@@ -8,11 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
-from nodes.builtin.recipe.loading import bundled_recipe_text, bundled_recipes, load_recipe
-from paramserver.base.wording import did_you_mean, echo, format_columns
-from paramserver.cli.console import print_result
-from paramserver.cli.options import ConfigFile, Json, Sets, load_peer
-from paramserver.config.loading import LoadedConfig, list_values
+from nodes.builtin import bundled_recipe_text, bundled_recipes, load_recipe
+from paramserver.base import did_you_mean, echo, format_columns
+from paramserver.cli import ConfigFile, Json, Sets, load_peer, print_result
+from paramserver.config import LoadedConfig, list_values
 from paramserver.errors import UserError
 
 RecipeArgument = Annotated[

@@ -8,12 +8,11 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin.interop.library import export_onnx, import_keras
+from nodes.builtin import export_onnx, import_keras
 from nodes.cli.model import ModelArgument, load_run
-from nodes.run.locations import RECIPE_FILE
-from paramserver.base.wording import format_columns, pluralize
-from paramserver.cli.console import print_result
-from paramserver.cli.options import Json
+from nodes.run import RECIPE_FILE
+from paramserver.base import format_columns, pluralize
+from paramserver.cli import Json, print_result
 from paramserver.errors import UserError
 
 

@@ -11,23 +11,30 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin.data import Schema, load_dataset
-from nodes.builtin.data.analysis.dataset import analyze_dataset
-from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
-from nodes.builtin.data.config import TABULAR_FORMATS
-from nodes.builtin.data.remote.mirror import local_sources
-from nodes.builtin.data.sources import resolve_paths
-from nodes.builtin.inference.trained import load
-from nodes.builtin.models import Model
-from nodes.builtin.models.file import MODEL_FILE, read_tabular_schema
-from nodes.builtin.models.pretraining.plan import Pretraining
-from nodes.builtin.models.summary import summarize
-from nodes.builtin.recipe.loading import is_data_path, load_recipe
+from nodes.builtin import (
+    ASCII_BLOCKS,
+    BLOCKS,
+    MODEL_FILE,
+    TABULAR_FORMATS,
+    Model,
+    Pretraining,
+    Schema,
+    analyze_dataset,
+    format_analysis,
+    is_data_path,
+    load,
+    load_dataset,
+    load_recipe,
+    local_sources,
+    read_tabular_schema,
+    resolve_paths,
+    summarize,
+)
 from nodes.cli import options
-from nodes.run.locations import parse_path
-from paramserver.base.wording import format_columns, pluralize, suppress_echo
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.cli.options import Json, Sets
+from nodes.run import parse_path
+from paramserver.base import format_columns, pluralize, suppress_echo
+from paramserver.checkpoint import MappedRows
+from paramserver.cli import Json, Sets
 
 HEADER = ("layer", "type", "inputs", "output", "parameters")
 
@@ -52,7 +59,7 @@ def summary(
         print(json.dumps(rows), flush=True)
         return
     if schema.tabular is not None:
-        from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
+        from nodes.builtin import load_pipeline  # slow to import
 
         print("\n".join(load_pipeline(schema.tabular).describe()), end="\n\n")
     table = [HEADER]
@@ -114,7 +121,7 @@ def analyze(
     flags = options.data_flags(None, label)
     config = load_recipe(data, sets=set_ or (), flags=flags, data_only=True).config.data
     if config.kind in TABULAR_FORMATS:
-        from nodes.builtin.data.analysis.tabular import analyze_tabular  # slow to import
+        from nodes.builtin import analyze_tabular  # slow to import
 
         with local_sources(resolve_paths(config)) as local:
             choose = is_data_path(parse_path(data)) and "sparse" not in config.model_fields_set

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.cli.commands import Command, Group, add_version_option
-from paramserver.cli.console import run_app
+from paramserver.cli import Command, Group, add_version_option, run_app
 
 RUNS = {
     "list": Command("nodes.cli.runs.listing:list_runs", "List local runs, or those of a cluster."),

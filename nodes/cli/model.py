@@ -17,26 +17,28 @@ from typing import Annotated
 import numpy as np
 import typer
 
-from nodes.builtin.data.remote.mirror import local_path
-from nodes.builtin.inference.evaluation import evaluate_model, open_forward
-from nodes.builtin.inference.generation import generate as generate_text
-from nodes.builtin.inference.inputs import open_inputs
-from nodes.builtin.inference.metrics_text import format_report
-from nodes.builtin.inference.trained import TrainedModel, load
-from nodes.builtin.models.file import MODEL_FILE
-from nodes.builtin.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
-from nodes.run.locations import parse_path
-from paramserver.base.arrays import Floats
-from paramserver.base.files import open_atomic
-from paramserver.base.loop import run_loop
-from paramserver.base.wording import echo, escape_controls, pluralize
-from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.cli.options import Json
-from paramserver.cli.signals import Signals
-from paramserver.config.address import is_loopback, split_address
+from nodes.builtin import (
+    MODEL_FILE,
+    SUFFIXES,
+    TrainedModel,
+    bundled_recipes,
+    evaluate_model,
+    format_report,
+    load,
+    local_path,
+    open_forward,
+    open_inputs,
+    recipe_name,
+)
+from nodes.builtin import generate as generate_text
+from nodes.run import parse_path
+from paramserver.base import Floats, echo, escape_controls, open_atomic, pluralize, run_loop
+from paramserver.checkpoint import ObjectUrl
+from paramserver.cli import Json, Signals
+from paramserver.config import is_loopback, split_address
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress_lines import with_row_progress
-from paramserver.training.driver.directory import RUNS
+from paramserver.monitor import with_row_progress
+from paramserver.training import RUNS
 
 ModelArgument = Annotated[
     Path,
@@ -258,8 +260,10 @@ def serve(
         paramserver serve runs/NAME
         paramserver serve runs/NAME --listen 0.0.0.0:8000
     """
-    from nodes.builtin.inference.serving.predictor import Predictor
-    from nodes.builtin.inference.serving.service import PredictionService  # slow to import
+    from nodes.builtin import (
+        PredictionService,  # slow to import
+        Predictor,
+    )
 
     try:
         host, port = split_address(f"127.0.0.1:{listen}" if listen.isdecimal() else listen)

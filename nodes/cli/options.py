@@ -9,21 +9,12 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin.data.config import parse_column
-from nodes.run.options import PEER_KEYS, expand_ranges
-from nodes.run.settings import RunSettings
-from paramserver.cli.options import (
-    Join,
-    Json,
-    Secret,
-    Sets,
-    ZooKeeper,
-    check_single_cluster,
-    panel_option,
-)
+from nodes.builtin import parse_column
+from nodes.run import PEER_KEYS, RunSettings, expand_ranges
+from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress_lines import ProgressMode
-from paramserver.peer.launch.managers import MANAGERS
+from paramserver.monitor import ProgressMode
+from paramserver.peer import MANAGERS
 
 RecipeArgument = Annotated[
     str | None,

@@ -9,32 +9,25 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin.data import load_dataset
-from nodes.builtin.models.file import read_tabular_schema
-from nodes.builtin.planning.choice import Planner
-from nodes.builtin.planning.measure import measure_step
-from nodes.builtin.planning.report import PlanReport
-from nodes.builtin.planning.units import parse_bandwidth, parse_latency
-from nodes.builtin.planning.variants import find_variants
-from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.recipe.loading import load_recipe
-from nodes.cli import options
-from nodes.run.peers import peer_config
-from paramserver.base.loop import run_loop
-from paramserver.cli.options import (
-    Join,
-    Json,
-    Secret,
-    Sets,
-    ZooKeeper,
-    check_single_cluster,
-    panel_option,
+from nodes.builtin import (
+    Planner,
+    PlanReport,
+    Recipe,
+    find_variants,
+    load_dataset,
+    load_recipe,
+    measure_step,
+    parse_bandwidth,
+    parse_latency,
+    read_tabular_schema,
 )
-from paramserver.config.layers import to_options
-from paramserver.config.secrets import read_secret
+from nodes.cli import options
+from nodes.run import peer_config
+from paramserver.base import run_loop
+from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
+from paramserver.config import read_secret, to_options
 from paramserver.errors import NotReady, UserError
-from paramserver.monitor.planning.timings import Link
-from paramserver.monitor.planning.traffic import Cluster
+from paramserver.monitor import Cluster, Link
 
 DEFAULT_PEERS, MAX_PEERS = 8, 1_000_000
 DEFAULT_BANDWIDTH, DEFAULT_LATENCY = "1Gbit", "0.5ms"
@@ -107,7 +100,7 @@ def plan(
     link, source = assumed, "assumed"
     joins = join is not None or config.cluster.zookeeper.address is not None
     if joins:
-        from paramserver.monitor.doctor.links import measure_cluster  # slow to import
+        from paramserver.monitor import measure_cluster  # slow to import
 
         secret = read_secret(peer_config(config), join)
         measured = run_loop(measure_cluster(config.cluster, join, secret))

@@ -13,17 +13,12 @@ import typer
 
 from nodes.cli import options
 from nodes.cli.train import foreground
-from nodes.run.locations import sanitize_name
-from paramserver.base.wording import echo, escape_controls
-from paramserver.cli.options import (
-    Insecure,
-    Lifeline,
-    listener_flags,
-    name_listen_in_errors,
-)
-from paramserver.monitor.events.progress_lines import ProgressMode
-from paramserver.peer.launch.lifeline import die_with_parent
-from paramserver.training.result import Result
+from nodes.run import sanitize_name
+from paramserver.base import echo, escape_controls
+from paramserver.cli import Insecure, Lifeline, listener_flags, name_listen_in_errors
+from paramserver.monitor import ProgressMode
+from paramserver.peer import die_with_parent
+from paramserver.training import Result
 
 if TYPE_CHECKING:
     from nodes.frameworks.messages import Line
@@ -48,9 +43,8 @@ def run(
         paramserver run --resume runs/NAME train.py --lr 0.01
         paramserver run --set mode=diloco --set train.compression=int8 train.py
     """
-    from nodes.frameworks.driver.session import ScriptSession
-    from nodes.frameworks.settings import load_script_config
-    from paramserver.training.driver.plan import new_run_name
+    from nodes.frameworks import ScriptSession, load_script_config
+    from paramserver.training import new_run_name
 
     if parent is not None:
         die_with_parent(signal.SIGTERM)

@@ -8,16 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from nodes.builtin.recipe.loading import load_recipe, recipe_name
+from nodes.builtin import load_recipe, recipe_name
 from nodes.cli import options
-from paramserver.base.wording import echo, escape_controls, suppress_echo
-from paramserver.cli.options import Json, Sets, panel_option
-from paramserver.cli.signals import exit_by_signal, interruptible
+from paramserver.base import echo, escape_controls, suppress_echo
+from paramserver.cli import Json, Sets, exit_by_signal, interruptible, panel_option
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress_lines import ProgressMode
+from paramserver.monitor import ProgressMode
 
 if TYPE_CHECKING:
-    from nodes.builtin.search.report import SearchResult
+    from nodes.builtin import SearchResult
 
 OVER_HELP = (
     "A key to vary: a list (relu,tanh) or a range (0.0:0.5, 16:256, 1e-4:0.1:log). Repeatable."
@@ -63,9 +62,7 @@ def search(
         paramserver search mine.csv --over train.l1=1e-6:1e-2:log --trials 40
         paramserver search --resume runs/NAME
     """
-    from nodes.builtin.search.report import SearchResult
-    from nodes.builtin.search.session import SearchSession, record_error
-    from nodes.builtin.search.space import parse_options, parse_space
+    from nodes.builtin import SearchResult, SearchSession, parse_options, parse_space, record_error
 
     result = SearchResult(recipe_name(recipe) if recipe else "resumed")
     session = None
@@ -109,8 +106,7 @@ def search(
 
 def _print_result(result: SearchResult) -> None:
     """Print the table of trials, the best one, and where the files are."""
-    from nodes.builtin.search.report import format_score, format_table
-    from nodes.builtin.search.space import format_point
+    from nodes.builtin import format_point, format_score, format_table
 
     if not result.trials:
         return

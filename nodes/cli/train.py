@@ -10,31 +10,26 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from nodes.builtin.inference.metrics_text import (
+from nodes.builtin import (
+    MODEL_FILE,
     describe_baseline,
     format_test_summary,
     format_warnings,
+    load_recipe,
+    recipe_name,
 )
-from nodes.builtin.models.file import MODEL_FILE
-from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.cli import options
-from nodes.run.options import check_no_counts
-from paramserver.base.loop import run_loop
-from paramserver.base.wording import echo, pluralize, suppress_echo
-from paramserver.cli.console import call_at_exit
-from paramserver.cli.options import cluster_option
-from paramserver.cli.signals import Signals, interruptible
+from nodes.run import check_no_counts
+from paramserver.base import echo, pluralize, run_loop, suppress_echo
+from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress import ProgressDisplay, in_terminal
-from paramserver.monitor.events.progress_lines import ProgressMode, open_progress
-from paramserver.training.driver.best_model import BEST_FILE, read_validation
-from paramserver.training.result import Result
+from paramserver.monitor import ProgressDisplay, ProgressMode, in_terminal, open_progress
+from paramserver.training import BEST_FILE, Result, read_validation
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
-    from nodes.run.remote_output import RemoteOutput
-    from nodes.run.session import Session
-    from paramserver.checkpoint.runs.files import Checkpoint
+    from nodes.run import RemoteOutput, Session
+    from paramserver.checkpoint import Checkpoint
 
 
 def train(
@@ -72,9 +67,8 @@ def train(
         paramserver train mine.toml --join HOST:PORT --detach
         paramserver train mine.toml --set mode=diloco --set train.compression=int8
     """
-    from nodes.builtin.driver.resume import recipe_of, without_operators_rate
-    from nodes.builtin.driver.session import TrainingSession
-    from paramserver.training.driver.plan import new_run_name
+    from nodes.builtin import TrainingSession, recipe_of, without_operators_rate
+    from paramserver.training import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
     result = Result(run=new_run_name(name), recipe=name)
@@ -134,7 +128,7 @@ class Foreground:
         self, output: Path | None, resume: Path | None
     ) -> tuple[Path | RemoteOutput | None, Checkpoint | None]:
         """Return the output and the checkpoint for a session. A resumed run keeps its name."""
-        from nodes.run.remote_output import open_run
+        from nodes.run import open_run
 
         with interruptible():
             target, checkpoint = self.stack.enter_context(open_run(self._result, output, resume))
@@ -166,7 +160,7 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
 
     If the run was stopped, the process exits by the signal that stopped it, or else with an error.
     """
-    from nodes.run.session import record_outcome
+    from nodes.run import record_outcome
 
     watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
     command = Foreground(result, progress, watched)

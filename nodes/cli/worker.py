@@ -10,19 +10,11 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from paramserver.base.identity import name_on_host, new_identity
-from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
-from paramserver.base.wording import echo
-from paramserver.cli.console import start_logging
-from paramserver.cli.options import Lifeline, PeerOptions, cluster_option
-from paramserver.cli.signals import exit_by_signal
-from paramserver.config.layers import to_options
-from paramserver.config.secrets import read_secret
-from paramserver.config.sections import PeerConfig
+from paramserver.base import TERMINATION_SIGNALS, echo, name_on_host, new_identity, run_loop
+from paramserver.cli import Lifeline, PeerOptions, cluster_option, exit_by_signal, start_logging
+from paramserver.config import PeerConfig, read_secret, to_options
 from paramserver.errors import UserError
-from paramserver.peer.launch.foreground import run_together
-from paramserver.peer.launch.lifeline import die_with_launcher
-from paramserver.peer.launch.logs import report_startup_progress
+from paramserver.peer import die_with_launcher, report_startup_progress, run_together
 
 if TYPE_CHECKING:
     from paramserver_kernels.engine.device_info import DeviceInfo
@@ -79,8 +71,7 @@ def worker(
             )
         if directory is not None and (directory / script[0]).is_file():
             os.chdir(directory)  # the driver's, on a shared file system
-        from nodes.frameworks.worker.membership import find_membership
-        from nodes.frameworks.worker.process import run_script
+        from nodes.frameworks import find_membership, run_script
 
         me = new_identity(name, "worker")
         membership = find_membership(config, me, join, run, options.lifeline, options.bootstrap)
@@ -107,13 +98,13 @@ def worker(
         common = to_options({**cluster, **files, **others})
         found = select_all(device_config.target_cpu, echo)
         _run_workers(worker_commands(found, name or name_on_host(kind), config, common))
-    from nodes.builtin.worker.backend import RecipeBackend
-    from paramserver.cli.run_peer import run_peer
-    from paramserver.training.worker.role import WorkerRole
+    from nodes.builtin import RecipeBackend
+    from paramserver.cli import run_in_foreground
+    from paramserver.training import WorkerRole
 
     shared_cache = config.cluster.shared_cache
     backend = RecipeBackend(device_config, shared_cache, report_startup_progress)
-    run_peer(
+    run_in_foreground(
         config,
         secret,
         options,

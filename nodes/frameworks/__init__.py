@@ -13,3 +13,15 @@ weights or recover from failures: `paramserver.training` does that, as it does f
 - `messages` has the requests that workers send to the driver.
 - `step_counts` keeps Adam's step count for parameters that some steps do not use.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from nodes.frameworks.driver.session import ScriptSession
+    from nodes.frameworks.settings import load_script_config
+    from nodes.frameworks.worker.membership import find_membership
+    from nodes.frameworks.worker.process import run_script
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -15,13 +15,20 @@ from typing import Annotated, Literal, NamedTuple, Self
 from pydantic import Field, model_validator
 from xxhash import xxh32_intdigest
 
-from paramserver.checkpoint.rows import ROWS_PREFIX
-from paramserver.config.sections import MAX_MICROBATCHES
-from paramserver.config.spec.models import FrozenModel
-from paramserver.config.spec.rows import MAX_SPARSE_TABLES, RowsSpec, SparseTableName
-from paramserver.config.spec.run import MAX_EPOCHS, MAX_EXAMPLES, Count, EarlyStoppingSpec
-from paramserver.config.spec.slicing import MAX_SLICES
-from paramserver.config.spec.table import Optimizer
+from paramserver.checkpoint import ROWS_PREFIX
+from paramserver.config import (
+    MAX_EPOCHS,
+    MAX_EXAMPLES,
+    MAX_MICROBATCHES,
+    MAX_SLICES,
+    MAX_SPARSE_TABLES,
+    Count,
+    EarlyStoppingSpec,
+    FrozenModel,
+    Optimizer,
+    RowsSpec,
+    SparseTableName,
+)
 
 ALIGNMENT = 16
 """The alignment of parameters in the table, in elements.

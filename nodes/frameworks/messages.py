@@ -10,7 +10,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
-from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.rpc import RequestMessage, message
 
 MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16

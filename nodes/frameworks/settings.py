@@ -7,11 +7,9 @@ from typing import Literal, Self
 
 from pydantic import model_validator
 
-from nodes.run.resume import restore_settings, stored_settings
-from nodes.run.settings import RunSettings
-from paramserver.checkpoint.runs.files import Checkpoint
-from paramserver.config.loading import load
-from paramserver.config.sections import field_error
+from nodes.run import RunSettings, restore_settings, stored_settings
+from paramserver.checkpoint import Checkpoint
+from paramserver.config import field_error, load
 from paramserver.errors import BadCheckpoint
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")

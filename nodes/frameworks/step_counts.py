@@ -19,7 +19,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 
 
 def skipped_steps(counts: Floats) -> npt.NDArray[np.int64]:

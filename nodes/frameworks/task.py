@@ -14,20 +14,21 @@ from safetensors import SafetensorError, safe_open
 from nodes.frameworks.description import Description, Slot
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.step_counts import set_skipped_steps, skipped_steps
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.files import content_hash
-from paramserver.base.wording import pluralize
-from paramserver.checkpoint.tensors import write_safetensors
-from paramserver.config.spec.rows import DEFAULT_ROW_SLICES
-from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
-from paramserver.config.spec.slicing import MIN_SLICE_BYTES
-from paramserver.config.spec.table import parse_table_spec
-from paramserver.config.untrusted import parse_strict
+from paramserver.base import Floats, aligned, content_hash, pluralize
+from paramserver.checkpoint import write_safetensors
+from paramserver.config import (
+    DEFAULT_ROW_SLICES,
+    MIN_SLICE_BYTES,
+    SCRIPT_TASK,
+    RunSpec,
+    parse_strict,
+    parse_table_spec,
+)
 from paramserver.errors import BadCheckpoint, UserError
 
 if TYPE_CHECKING:
-    from paramserver.checkpoint.runs.files import Checkpoint
-    from paramserver.training.context import PeerContext
+    from paramserver.checkpoint import Checkpoint
+    from paramserver.training import PeerContext
 
 SKIPPED_KEY = "skipped_steps"
 """The model file's metadata key for the number of steps in which each parameter had no gradient."""

@@ -17,3 +17,76 @@ the run of a script. Start reading at `settings`, and then read `session`.
     progress_bar    shows the progress of a slow stage outside training
     sampling        deterministic shuffling and sampling
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from nodes.run.advice import check_rounds
+    from nodes.run.joined import existing_cluster
+    from nodes.run.launched import LaunchedPeers, new_cluster
+    from nodes.run.locations import (
+        ARRAYS_FILE,
+        FRAME_FILES,
+        RECIPE_FILE,
+        RECIPE_HEADER,
+        SAVED_DATA_FILES,
+        parse_path,
+        sanitize_name,
+    )
+    from nodes.run.options import (
+        PEER_KEYS,
+        check_no_counts,
+        count_options,
+        expand_ranges,
+        join_options,
+        non_default_keys,
+        resume_options,
+    )
+    from nodes.run.peers import check_reserved_gpus, peer_config, plan_peers, with_peer_per_gpu
+    from nodes.run.progress_bar import REDRAW_INTERVAL, Progress, show_transfer
+    from nodes.run.remote_output import RemoteOutput, open_run, upload_run
+    from nodes.run.resume import (
+        describe_changes,
+        flatten,
+        load_resume,
+        restorable_keys,
+        restore_settings,
+        stored_settings,
+        without_counts,
+    )
+    from nodes.run.sampling import (
+        AUGMENTATION_STREAM,
+        BLOCK_ORDER_STREAM,
+        EPOCH_STREAM,
+        FIT_SAMPLE_STREAM,
+        SCATTER_STREAM,
+        TEST_SPLIT_STREAM,
+        VALIDATION_SPLIT_STREAM,
+        WEIGHTS_STREAM,
+        example_words,
+        permutation,
+        random_words,
+        sample_with_replacement,
+        shuffle,
+    )
+    from nodes.run.session import STOPPED_EARLY, Session, record_outcome
+    from nodes.run.session_thread import (
+        Callback,
+        SessionRun,
+        handle_signals,
+        reraise_signal,
+        run_in_thread,
+    )
+    from nodes.run.settings import (
+        AUTH_FILE,
+        CheckpointConfig,
+        RunSettings,
+        RunTrainConfig,
+        TrackingConfig,
+        check_protected_keys,
+        make_absolute,
+    )
+else:
+    __getattr__ = lazy_exports(__name__)

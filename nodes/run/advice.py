@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import math
 
-from paramserver.base.wording import pluralize
-from paramserver.monitor.events.progress import format_shares
-from paramserver.monitor.planning.local_steps import allowed_local_steps
-from paramserver.scheduler.run_document import TimeDocument
+from paramserver.base import pluralize
+from paramserver.monitor import allowed_local_steps, format_shares
+from paramserver.scheduler import TimeDocument
 
 MIN_SECONDS = 60.0
 """A run that is shorter than this gets no advice, because warming up distorts its timings."""

@@ -11,18 +11,12 @@ from dataclasses import replace
 from nodes.run.options import join_options
 from nodes.run.peers import peer_config
 from nodes.run.settings import RunSettings
-from paramserver.base.identity import new_identity
-from paramserver.base.wording import echo, pluralize
-from paramserver.config.secrets import read_secret
-from paramserver.config.sections import ClusterConfig
-from paramserver.config.spec.run import RECIPE_TASK, RunSpec
+from paramserver.base import echo, new_identity, pluralize
+from paramserver.config import RECIPE_TASK, ClusterConfig, RunSpec, read_secret
 from paramserver.errors import NotReady
-from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.peer import Peer
-from paramserver.training.driver.directory import run_directory
-from paramserver.training.driver.driver import missing_peers
-from paramserver.training.driver.plan import Plan
-from paramserver.training.task import Task
+from paramserver.monitor import RunPage
+from paramserver.peer import Peer
+from paramserver.training import Plan, Task, missing_peers, run_directory
 
 FIRST_NOTICE_AFTER = 0.5
 NOTICE_INTERVAL = 10.0

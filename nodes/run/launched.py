@@ -9,21 +9,12 @@ from functools import partial
 
 from nodes.run.peers import Launch, loopback_host, peer_config
 from nodes.run.settings import RunSettings
-from paramserver.base.identity import new_identity
-from paramserver.config.address import is_loopback
-from paramserver.config.secrets import read_secret
-from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.config.spec.run import RunSpec
-from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.local_runs import register_local_run
-from paramserver.peer.launch.supervisor import Supervisor, Verdict
-from paramserver.peer.peer import Peer
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.driver.driver import Driver
-from paramserver.training.driver.plan import Plan
-from paramserver.training.result import Result
-from paramserver.training.task import Task
+from paramserver.base import new_identity
+from paramserver.config import ClusterConfig, PeerConfig, RunSpec, is_loopback, read_secret
+from paramserver.monitor import RunPage
+from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict, register_local_run
+from paramserver.scheduler import RunDocument
+from paramserver.training import Driver, Plan, Result, Task
 
 
 def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from paramserver.checkpoint.storage.urls import parse_location
-from paramserver.config.sections import expand_path
+from paramserver.checkpoint import parse_location
+from paramserver.config import expand_path
 from paramserver.errors import ConfigurationError
 
 ARRAYS_FILE = "data.npz"

@@ -9,8 +9,7 @@ import re
 from collections.abc import Mapping
 
 from nodes.run.settings import AUTH_FILE, RunSettings
-from paramserver.config.layers import to_options
-from paramserver.config.sections import ClusterConfig, Section
+from paramserver.config import ClusterConfig, Section, to_options
 from paramserver.errors import UserError
 
 PEER_KEYS = {

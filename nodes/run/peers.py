@@ -11,15 +11,17 @@ from typing import NamedTuple
 
 from nodes.run.options import non_default_keys
 from nodes.run.settings import RunSettings, Settings
-from paramserver.base.wording import echo, pluralize
-from paramserver.config.address import is_loopback
-from paramserver.config.launch import MIN_PEER_BYTES, LaunchConfig
-from paramserver.config.layers import to_options
-from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.base import echo, pluralize
+from paramserver.config import (
+    MIN_PEER_BYTES,
+    ClusterConfig,
+    LaunchConfig,
+    PeerConfig,
+    is_loopback,
+    to_options,
+)
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.peer.launch.children import partition_cores
-from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerCommand
-from paramserver.peer.launch.managers.local import LOOPBACK
+from paramserver.peer import LOOPBACK, Launcher, LaunchJob, PeerCommand, partition_cores
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from typing import Self
 
-from paramserver.base.wording import draw_status, echo, mute_notes, record_echo
+from paramserver.base import draw_status, echo, mute_notes, record_echo
 
 DELAY = 1.0
 """Seconds before a bar appears, so that small data shows none."""

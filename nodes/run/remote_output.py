@@ -17,19 +17,34 @@ from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
 from nodes.run.progress_bar import show_transfer
 from nodes.run.resume import latest
 from nodes.run.settings import CheckpointConfig
-from paramserver.base.files import open_atomic, write_atomic
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, Checkpoint
-from paramserver.checkpoint.runs.remote.index import RunIndex, RunLock, read_index
-from paramserver.checkpoint.runs.remote.parts import download_latest, run_url
-from paramserver.checkpoint.runs.remote.uploader import RunFiles, Uploader
-from paramserver.checkpoint.storage.bucket import Bucket
-from paramserver.checkpoint.storage.urls import SCHEMES, ObjectUrl
+from paramserver.base import echo, open_atomic, write_atomic
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    SCHEMES,
+    Bucket,
+    Checkpoint,
+    ObjectUrl,
+    RunFiles,
+    RunIndex,
+    RunLock,
+    Uploader,
+    download_latest,
+    read_index,
+    run_url,
+)
 from paramserver.errors import BadCheckpoint, LockLost, NotReady, ParamserverError, UserError
-from paramserver.training.driver.best_model import BEST_FILE, link
-from paramserver.training.driver.directory import RUNS, RunDirectory, is_locked, owning_directory
-from paramserver.training.events import EVENTS_FILE
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training import (
+    BEST_FILE,
+    EVENTS_FILE,
+    RESULT_FILE,
+    RUNS,
+    Result,
+    RunDirectory,
+    is_locked,
+    link,
+    owning_directory,
+)
 
 FILES = RunFiles(
     running=(*SAVED_DATA_FILES, RECIPE_FILE, EVENTS_FILE),

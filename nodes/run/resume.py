@@ -29,18 +29,11 @@ from typing import Any
 from pydantic import ValidationError
 
 from nodes.run.settings import RunSettings, Settings, check_protected_keys
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import (
-    MANIFEST,
-    Checkpoint,
-    load_latest,
-)
-from paramserver.config.loading import LoadedConfig, load
-from paramserver.config.sections import ClusterConfig
+from paramserver.base import echo
+from paramserver.checkpoint import MANIFEST, Checkpoint, load_latest
+from paramserver.config import ClusterConfig, LoadedConfig, load
 from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
-from paramserver.training.driver.directory import is_locked
-from paramserver.training.driver.plan import Resume
-from paramserver.training.task import Task
+from paramserver.training import Resume, Task, is_locked
 
 COUNT_KEYS = ("peers", "shards", "workers")
 

@@ -20,12 +20,10 @@ from nodes.run.peers import (
 from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
-from paramserver.base.line_writer import nonblocking_echo
-from paramserver.base.wording import echo
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.checkpoint.runs.files import MODEL_FILE, Checkpoint
-from paramserver.cli.signals import Interrupted
-from paramserver.config.secrets import read_secret
+from paramserver.base import echo, nonblocking_echo
+from paramserver.checkpoint import MODEL_FILE, Checkpoint, MappedRows
+from paramserver.cli import Interrupted
+from paramserver.config import read_secret
 from paramserver.errors import (
     BadCheckpoint,
     NotReady,
@@ -33,27 +31,38 @@ from paramserver.errors import (
     UserError,
     error_class,
 )
-from paramserver.monitor.events.event_log import EventLog
-from paramserver.monitor.events.history import History
-from paramserver.monitor.events.progress import ProgressDisplay
-from paramserver.monitor.planning.throughput import is_predictable
-from paramserver.monitor.tracking.mlflow_writer import MlflowWriter
-from paramserver.monitor.tracking.tensorboard_writer import TensorBoardWriter
-from paramserver.monitor.tracking.tracker import Tracker, Writer
-from paramserver.peer.launch.managers import create_launcher
-from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
-from paramserver.training.driver.plan import Plan, needs_storage
-from paramserver.training.events import EVENTS_FILE, EventStream, Sink
-from paramserver.training.result import RESULT_FILE, Result
-from paramserver.training.task import Task
+from paramserver.monitor import (
+    EventLog,
+    History,
+    MlflowWriter,
+    ProgressDisplay,
+    TensorBoardWriter,
+    Tracker,
+    Writer,
+    is_predictable,
+)
+from paramserver.peer import create_launcher
+from paramserver.training import (
+    EVENTS_FILE,
+    RESULT_FILE,
+    EventStream,
+    Plan,
+    Result,
+    RunDirectory,
+    Sink,
+    Task,
+    needs_storage,
+    owning_directory,
+    run_directory,
+)
 from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
     from nodes.run.launched import LaunchedPeers
-    from paramserver.monitor.events.run_page import RunPage
-    from paramserver.peer.peer import Peer
-    from paramserver.scheduler.run_document import RunDocument
-    from paramserver.training.driver.driver import Driver, StateListener
+    from paramserver.monitor import RunPage
+    from paramserver.peer import Peer
+    from paramserver.scheduler import RunDocument
+    from paramserver.training import Driver, StateListener
 
 
 T = TypeVar("T", bound=Task)
@@ -204,7 +213,7 @@ class Session(ABC, Generic[T]):
         """
         result = self.result
         # Imported here so that the local peers start in parallel with these slow imports.
-        from paramserver.monitor.events.run_page import RunPage
+        from paramserver.monitor import RunPage
 
         self._task, self._progress = asyncio.current_task(), progress
         page = self._page = RunPage(result)
@@ -293,8 +302,7 @@ class Session(ABC, Generic[T]):
             peers: The peers that the run has started; None to train on the cluster's own workers.
         """
         from nodes.run.joined import spec_for_cluster  # slow to import
-        from paramserver.training.driver.driver import Driver
-        from paramserver.training.driver.restarts import drive
+        from paramserver.training import Driver, drive
 
         page = self._page
         assert page is not None

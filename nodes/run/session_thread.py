@@ -17,11 +17,10 @@ from typing import Any
 import numpy as np
 
 from nodes.run.session import Session
-from paramserver.base.loop import run_loop
-from paramserver.cli.signals import SignalDebouncer
-from paramserver.monitor.events.mailbox import Mailbox
-from paramserver.monitor.events.progress import ProgressDisplay
-from paramserver.training.events import Event
+from paramserver.base import run_loop
+from paramserver.cli import SignalDebouncer
+from paramserver.monitor import Mailbox, ProgressDisplay
+from paramserver.training import Event
 
 Callback = Callable[[Event], object]
 """Receives the events of a run, and returns True to stop it."""

@@ -9,31 +9,27 @@ from typing import Annotated, Any, ClassVar, Self, TypeVar
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from paramserver.config.launch import LaunchConfig
-from paramserver.config.loading import LoadedConfig
-from paramserver.config.sections import (
+from paramserver.config import (
+    DEFAULT_DENSITY,
+    MAX_LOCAL_STEPS,
     MAX_MICROBATCHES,
+    MAX_SAFE_INTEGER,
+    MAX_SLICES,
     ClusterConfig,
+    CodecName,
+    Compression,
     DeviceConfig,
+    DilocoSpec,
     FilePath,
+    LaunchConfig,
+    LoadedConfig,
+    Mode,
+    Optimizer,
     PositiveInt,
     Seconds,
     Section,
     StatusConfig,
     field_error,
-)
-from paramserver.config.spec.rates import MAX_SAFE_INTEGER
-from paramserver.config.spec.run import (
-    MAX_LOCAL_STEPS,
-    DilocoSpec,
-    Mode,
-)
-from paramserver.config.spec.slicing import MAX_SLICES
-from paramserver.config.spec.table import (
-    DEFAULT_DENSITY,
-    CodecName,
-    Compression,
-    Optimizer,
 )
 from paramserver.errors import ConfigurationError
 

@@ -18,3 +18,121 @@ protocol and no configuration key. Each stands alone; `timing` is the one to rea
     package_names     checks that ``import nodes`` finds this project's package
     spark_errors      shortens Spark's stack traces to one line
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.base.arrays import Doubles, Floats, aligned, to_scalar
+    from paramserver.base.clock import Clock, PauseAwareClock
+    from paramserver.base.extras import import_optional
+    from paramserver.base.files import (
+        content_hash,
+        open_atomic,
+        open_file,
+        regular_file_size,
+        write_atomic,
+    )
+    from paramserver.base.histogram import Count, Histogram
+    from paramserver.base.hosts import connect_to, local_address, resolve_host
+    from paramserver.base.identity import (
+        ChainOwner,
+        Consistency,
+        PeerId,
+        name_on_host,
+        new_identity,
+        secret_file_name,
+        stable_name,
+    )
+    from paramserver.base.json_documents import encode_json
+    from paramserver.base.line_writer import LineWriter, nonblocking_echo
+    from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
+    from paramserver.base.package_names import INSTALL_ROOT, foreign_owner, safe_path
+    from paramserver.base.spans import Span
+    from paramserver.base.spark_errors import describe_failure, translate_spark_errors
+    from paramserver.base.timing import (
+        DIAL_BACK_TIMEOUT,
+        DISCONNECT_GRACE_HEARTBEATS,
+        ENSEMBLE_KEEPALIVE_FRACTION,
+        ENSEMBLE_VALIDITY_FRACTION,
+        EVICTION_TIMEOUT_FRACTION,
+        FORGET_FAILED_DIAL_AFTER,
+        HEARTBEAT_TIMEOUT_FRACTION,
+        HEARTBEATS_PER_TIMEOUT,
+        HEDGE_DELAY,
+        IDLE_TIMEOUT_FRACTION,
+        KEEPALIVE_FRACTION,
+        LEAVE_TIMEOUT,
+        LIVENESS_CHECKS_PER_TIMEOUT,
+        LONG_POLL_FRACTION,
+        MAP_REPLY_TIMEOUT,
+        MAX_FAILED_TRANSFERS,
+        MAX_MAP_LAG,
+        MAX_MISSED_CHECKS,
+        MAX_MISSED_PROBES,
+        MAX_RECONNECT_DELAY,
+        MAX_RETRY_DELAY,
+        MIN_DISCONNECT_GRACE,
+        MIN_IDLE_TIMEOUT,
+        MIN_RECONNECT_DELAY,
+        MIN_REPORT_INTERVAL,
+        MIN_RETRY_DELAY,
+        MIN_STORE_CONNECT_TIMEOUT,
+        MIN_TIMEOUT,
+        MIN_TRANSFER_RATE,
+        NEW_LEADER_HEALTH_DELAY,
+        POLL_INTERVAL,
+        PREDECESSOR_POLL_FRACTION,
+        PREDECESSOR_WAIT_SESSIONS,
+        PROBE_INTERVAL,
+        PROBE_TIMEOUT,
+        PROBLEM_GRACE,
+        RECONNECT_BACKOFF_FRACTION,
+        REFUSED_BACKOFF_FRACTION,
+        REJOIN_GRACE,
+        REPORT_UNREACHABLE_AFTER,
+        REREGISTER_TIMEOUT,
+        ROW_REPORT_INTERVAL,
+        SESSION_TIMEOUT,
+        SESSION_TIMEOUT_FRACTION,
+        SLOW_LINK_GRACE,
+        STORE_CONNECT_TIMEOUT_FRACTION,
+        STORE_POLL_INTERVAL,
+        STORE_POLL_PEERS,
+        STORE_REPLY_TIMEOUT_FRACTION,
+        STORE_RETRY_DELAY,
+        STORE_RETRY_SESSIONS,
+        STRAGGLER_FACTOR,
+        SUSPECT_AFTER_REFUSED,
+        SUSPECT_LEADER_AFTER_REFUSED,
+        VALIDITY_FRACTION,
+        report_interval,
+    )
+    from paramserver.base.waiting import (
+        Backoff,
+        Notifier,
+        cancel_and_wait,
+        gather_or_cancel,
+        hedged_request,
+        precise_clock,
+        root_cause,
+    )
+    from paramserver.base.wording import (
+        describe_shortfall,
+        did_you_mean,
+        draw_status,
+        echo,
+        escape_controls,
+        format_age,
+        format_bytes,
+        format_columns,
+        mute_notes,
+        pluralize,
+        record_echo,
+        redirect_echo,
+        replace_in_echo,
+        suppress_echo,
+    )
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -21,7 +21,7 @@ def describe_failure(text: str) -> str:
 
 
 @contextlib.contextmanager
-def spark_errors(what: str, kind: type[ParamserverError] = NotReady) -> Iterator[None]:
+def translate_spark_errors(what: str, kind: type[ParamserverError] = NotReady) -> Iterator[None]:
     """Turn any Spark error within this context into a one-line error of type ``kind``.
 
     The message starts with ``what``.

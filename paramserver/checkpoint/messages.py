@@ -9,9 +9,9 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.cluster.messages import Folder, StoredTable
-from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, message
+from paramserver.rpc import Count, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft
 
 RunName = Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]

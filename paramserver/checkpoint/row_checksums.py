@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from paramserver.config.spec.rows import KEY_BYTES, RowBlock
+from paramserver.config import KEY_BYTES, RowBlock
 
 PAGE_BYTES = 8192
 

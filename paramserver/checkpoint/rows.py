@@ -20,7 +20,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.checkpoint.row_checksums import page_checksums, page_count, page_rows
 from paramserver.checkpoint.tensors import (
     MappedTensors,
@@ -28,7 +28,7 @@ from paramserver.checkpoint.tensors import (
     TensorWriter,
     extend_safetensors,
 )
-from paramserver.config.spec.rows import Ids, Keys, RowBlock, keys_of, slice_offsets
+from paramserver.config import Ids, Keys, RowBlock, keys_of, slice_offsets
 from paramserver.errors import BadCheckpoint
 
 ROWS_PREFIX = "rows."

@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
-from paramserver.base.files import open_atomic, regular_file_size
+from paramserver.base import open_atomic, regular_file_size
 from paramserver.errors import BadCheckpoint
 
 COPY_BYTES = 4 << 20

@@ -9,3 +9,52 @@ The commands that need models or recipes, and the tree of all commands, are in `
 - `start`, `status`, `tables`, `drain` and `doctor` each implement the command of that name.
 - `run_peer` runs a peer in the foreground, for ``start`` and ``worker``.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.cli.commands import Command, Group, add_version_option
+    from paramserver.cli.console import (
+        call_at_exit,
+        confirm_deletion,
+        print_result,
+        run_app,
+        start_logging,
+    )
+    from paramserver.cli.operate import (
+        ClusterTarget,
+        connect_operator,
+        resolve_cluster,
+        run_operator,
+    )
+    from paramserver.cli.options import (
+        ClusterOptions,
+        ConfigFile,
+        Insecure,
+        Join,
+        Json,
+        Lifeline,
+        PeerOptions,
+        Secret,
+        Sets,
+        ZooKeeper,
+        check_single_cluster,
+        cluster_option,
+        listener_flags,
+        load_peer,
+        name_listen_in_errors,
+        panel_option,
+        without_zookeeper,
+    )
+    from paramserver.cli.run_peer import listening_toward, run_in_foreground
+    from paramserver.cli.signals import (
+        Interrupted,
+        SignalDebouncer,
+        Signals,
+        exit_by_signal,
+        interruptible,
+    )
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -19,7 +19,7 @@ import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from paramserver import __version__
-from paramserver.base.wording import did_you_mean
+from paramserver.base import did_you_mean
 from paramserver.cli.console import UsageError
 
 

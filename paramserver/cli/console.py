@@ -17,8 +17,7 @@ from typing import Any
 
 import typer
 
-from paramserver.base.line_writer import LineWriter
-from paramserver.base.wording import did_you_mean, echo, escape_controls
+from paramserver.base import LineWriter, did_you_mean, echo, escape_controls
 from paramserver.cli.signals import Interrupted, exit_by_signal
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver_kernels.errors import KernelError

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.base.loop import run_loop
+from paramserver.base import run_loop
 from paramserver.cli.operate import resolve_cluster
 from paramserver.cli.options import (
     ClusterOptions,
@@ -39,12 +39,12 @@ def doctor(
             raise UserError(
                 "--listen, --secret-file, --config and --set need --join or --zookeeper"
             )
-        from paramserver.monitor.doctor import run_checks, tune_devices  # slow to import
+        from paramserver.monitor import run_checks, tune_devices  # slow to import
 
         raise SystemExit(run_loop((tune_devices if tune else run_checks)(device, print)))
     if device is not None or tune:
         raise UserError("--device and --tune check this machine: omit --join and --zookeeper")
-    from paramserver.monitor.doctor.cluster import check_cluster
+    from paramserver.monitor import check_cluster
 
     target = resolve_cluster(options)
     cluster, flags = target.cluster, listener_flags(listen, None, None, None)

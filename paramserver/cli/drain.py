@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from paramserver.base.loop import run_loop
-from paramserver.base.wording import did_you_mean, echo, pluralize
+from paramserver.base import did_you_mean, echo, pluralize, run_loop
 from paramserver.cli.console import print_result
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
-    from paramserver.cluster.coordination.members import MemberInfo
+    from paramserver.cluster import MemberInfo
 
 
 def drain(
@@ -32,7 +31,7 @@ def drain(
     Examples:
         paramserver drain NAME --join 127.0.0.1:7000
     """
-    from paramserver.client.operator import list_members
+    from paramserver.client import list_members
 
     target = resolve_cluster(cluster, local)
 

@@ -9,17 +9,15 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 import typer
 
-from paramserver.base.loop import run_loop
-from paramserver.base.wording import echo
+from paramserver.base import echo, run_loop
 from paramserver.cli.options import ClusterOptions
-from paramserver.config.secrets import read_secret
-from paramserver.config.sections import ClusterConfig, TlsConfig
+from paramserver.config import ClusterConfig, TlsConfig, read_secret
 from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
-from paramserver.peer.launch.local_runs import find_local_run
+from paramserver.peer import find_local_run
 
 if TYPE_CHECKING:
-    from paramserver.client.operator import Operator
-    from paramserver.cluster.coordination.members import MemberInfo
+    from paramserver.client import Operator
+    from paramserver.cluster import MemberInfo
 
 T = TypeVar("T")
 
@@ -69,8 +67,7 @@ async def connect_operator(
         NotReady: A request failed or is unsupported.
         UserError: The cluster rejected a request.
     """
-    from paramserver.client.connect import open_client
-    from paramserver.client.operator import Operator, list_members
+    from paramserver.client import Operator, list_members, open_client
 
     cluster = target.cluster
     if members is None and target.join is None:
@@ -93,7 +90,7 @@ async def connect_operator(
         raise UserError(str(error)) from error
 
 
-def operate(target: ClusterTarget, request: Callable[[Operator], Awaitable[T]]) -> T:
+def run_operator(target: ClusterTarget, request: Callable[[Operator], Awaitable[T]]) -> T:
     """Run ``request`` with the operator from `connect_operator`, and return its result."""
 
     async def connected() -> T:
@@ -110,7 +107,7 @@ def get_config(
     ] = None,
 ) -> None:
     """Print a run's configuration, as stored in the coordinator, as JSON."""
-    from paramserver.client.run_config import list_runs, read_run_config
+    from paramserver.client import list_runs, read_run_config
 
     config, secret, join, _ = resolve_cluster(cluster, run)
     if run is not None:

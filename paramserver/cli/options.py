@@ -12,11 +12,16 @@ from typing import Annotated, Any
 
 import typer
 
-from paramserver.config.address import check_join, split_address
-from paramserver.config.documents import read_document
-from paramserver.config.loading import LoadedConfig, load
-from paramserver.config.secrets import default_secret_file
-from paramserver.config.sections import PeerConfig, ZooKeeperConfig
+from paramserver.config import (
+    LoadedConfig,
+    PeerConfig,
+    ZooKeeperConfig,
+    check_join,
+    default_secret_file,
+    load,
+    read_document,
+    split_address,
+)
 from paramserver.errors import ConfigurationError, NotReady, UserError
 
 

@@ -8,33 +8,30 @@ import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
 
-from paramserver.base.hosts import local_address
-from paramserver.base.identity import PeerId
-from paramserver.base.loop import run_loop
-from paramserver.base.waiting import root_cause
-from paramserver.base.wording import echo
-from paramserver.checkpoint.storage.directory import open_storage
+from paramserver.base import PeerId, echo, local_address, root_cause, run_loop
+from paramserver.checkpoint import open_storage
 from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
-from paramserver.config.address import is_loopback, parse_address, split_address
-from paramserver.config.sections import PeerConfig, TlsConfig
+from paramserver.config import PeerConfig, TlsConfig, is_loopback, parse_address, split_address
 from paramserver.errors import NotReady
-from paramserver.monitor.events.peer_log import log_cluster_events
-from paramserver.monitor.status.server import page_url
-from paramserver.peer.driver_process import run_driver_process
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.lifeline import read_bootstrap_info, watch_lifeline
-from paramserver.peer.peer import Peer
-from paramserver.peer.watchdog import watch_coordinator, watch_driver
-from paramserver.rpc.tcp.sockets import is_local
-from paramserver.training.context import Role
-from paramserver.training.detached.host import DriverHost
+from paramserver.monitor import log_cluster_events, page_url
+from paramserver.peer import (
+    BootstrapInfo,
+    Peer,
+    read_bootstrap_info,
+    run_driver_process,
+    watch_coordinator,
+    watch_driver,
+    watch_lifeline,
+)
+from paramserver.rpc import is_local
+from paramserver.training import DriverHost, Role
 from paramserver_kernels.factory import open_optimizer_device
 
 log = logging.getLogger(__name__)
 
 
-def run_peer(
+def run_in_foreground(
     config: PeerConfig,
     secret: bytes,
     options: PeerOptions,

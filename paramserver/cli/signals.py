@@ -12,8 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
-from paramserver.base.loop import TERMINATION_SIGNALS
-from paramserver.base.wording import echo
+from paramserver.base import TERMINATION_SIGNALS, echo
 
 DEBOUNCE_INTERVAL = 0.5
 """Seconds within which a repeated signal counts as a duplicate of the first."""

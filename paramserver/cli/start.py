@@ -15,16 +15,19 @@ from typing import Annotated
 
 import typer
 
-from paramserver.base.identity import new_identity
-from paramserver.base.wording import echo
+from paramserver.base import echo, new_identity
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import PeerOptions, without_zookeeper
-from paramserver.config.address import split_address
-from paramserver.config.layers import to_options
-from paramserver.config.secrets import create_secret_file, default_secret_file, read_secret
-from paramserver.config.sections import ClusterConfig
+from paramserver.config import (
+    ClusterConfig,
+    create_secret_file,
+    default_secret_file,
+    read_secret,
+    split_address,
+    to_options,
+)
 from paramserver.errors import UserError
-from paramserver.peer.launch.lifeline import die_with_launcher
+from paramserver.peer import die_with_launcher
 
 
 def start(
@@ -64,9 +67,9 @@ def start(
         invitation = Invitation(cluster, path, embedded=embedded)
     with invitation or contextlib.nullcontext():
         secret = read_secret(without_zookeeper(config) if embedded else config, join)
-        from paramserver.cli.run_peer import run_peer
+        from paramserver.cli.run_peer import run_in_foreground
 
-        run_peer(
+        run_in_foreground(
             config,
             secret,
             options,

@@ -8,15 +8,13 @@ from typing import Annotated
 
 import typer
 
-from paramserver.base.json_documents import encode_json
-from paramserver.base.loop import run_loop
+from paramserver.base import encode_json, run_loop
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
-from paramserver.client.operator import Operator, list_members
-from paramserver.config.secrets import read_status_token
+from paramserver.client import Operator, list_members
+from paramserver.config import read_status_token
 from paramserver.errors import RequestFailed, UserError
-from paramserver.monitor.status.document import ListedRun, Status, describe_cluster
-from paramserver.monitor.status.text import format_status
+from paramserver.monitor import ListedRun, Status, describe_cluster, format_status
 
 
 def status(

@@ -6,14 +6,13 @@ from typing import Annotated
 
 import typer
 
-from paramserver.base.wording import echo
+from paramserver.base import echo
 from paramserver.cli.console import confirm_deletion, print_result
-from paramserver.cli.operate import operate, resolve_cluster
+from paramserver.cli.operate import resolve_cluster, run_operator
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
-from paramserver.client.operator import Operator
+from paramserver.client import Operator
 from paramserver.errors import UserError
-from paramserver.monitor.status.document import describe_tables
-from paramserver.monitor.status.text import format_tables
+from paramserver.monitor import describe_tables, format_tables
 
 
 def tables(
@@ -53,6 +52,6 @@ def tables(
         print_result({"dropped": names}, [], json_=json_)
 
     # The question is asked outside the event loop, where Ctrl-C can interrupt it.
-    if names and (durable := operate(target, find_durable)):
+    if names and (durable := run_operator(target, find_durable)):
         confirm_deletion(f"the weights and checkpoints of {', '.join(durable)}", yes=yes)
-    operate(target, drop if names else show)
+    run_operator(target, drop if names else show)

@@ -15,3 +15,23 @@ does, using this package). Start reading at `connect`, and then read `table` and
     operator          administrative requests, such as stopping a run or draining a peer
     run_config        reads a run's configuration from the coordinator
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.client.checkpoints import request_checkpoint
+    from paramserver.client.connect import open_client
+    from paramserver.client.operator import Operator, list_members
+    from paramserver.client.results import PulledTable, PushResult
+    from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until
+    from paramserver.client.routing import GroupCall, Router, find_table
+    from paramserver.client.run_config import cluster_flags, list_runs, read_run_config
+    from paramserver.client.steps import PartialSum, StepOutcome, StepPush
+    from paramserver.client.sync import SyncSparseTable
+    from paramserver.client.table import TableClient
+    from paramserver.client.values import MAX_EXACT_INTEGER
+    from paramserver.client.vectors import GRADIENT, WEIGHTS, TableVectors
+else:
+    __getattr__ = lazy_exports(__name__)

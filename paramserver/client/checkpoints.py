@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION
-from paramserver.base.waiting import Backoff
+from paramserver.base import LONG_POLL_FRACTION, Backoff, PeerId
 from paramserver.client.retry import Deadline, RetryState
 from paramserver.client.routing import Router
 from paramserver.errors import (

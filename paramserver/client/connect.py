@@ -11,8 +11,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from paramserver.base.identity import PeerId, new_identity
-from paramserver.base.timing import MAX_MAP_LAG
+from paramserver.base import MAX_MAP_LAG, PeerId, new_identity
 from paramserver.client.checkpoints import wait_until_loaded
 from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
@@ -20,14 +19,21 @@ from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.table import TableClient
 from paramserver.client.values import concatenate, split_value, unflatten
-from paramserver.cluster.map import ClusterMap, TableEntry
-from paramserver.cluster.map_view import RemoteMap
+from paramserver.cluster import ClusterMap, RemoteMap, TableEntry
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
-from paramserver.config.address import is_peer_address
-from paramserver.config.secrets import read_default_secret, read_secret_file
-from paramserver.config.sections import TlsConfig
-from paramserver.config.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
-from paramserver.config.spec.table import Optimizer, TableSpec, check_table_name, parse_table_spec
+from paramserver.config import (
+    DEFAULT_ROW_SLICES,
+    Optimizer,
+    SparseOptimizer,
+    SparseOptimizerName,
+    TableSpec,
+    TlsConfig,
+    check_table_name,
+    is_peer_address,
+    parse_table_spec,
+    read_default_secret,
+    read_secret_file,
+)
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -37,11 +43,7 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.tcp.liveness import idle_timeout_for
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.wire.handshake import Identity
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork, idle_timeout_for
 
 MAX_TIMEOUT = 86_400
 """The longest allowed client timeout, in seconds."""

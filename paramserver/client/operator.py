@@ -7,16 +7,16 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
-from paramserver.base.wording import pluralize
+from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, pluralize
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.client.run_config import observe
-from paramserver.cluster.coordination.coordinator import MemberInfo
+from paramserver.cluster import MemberInfo
 from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
-from paramserver.config.sections import ClusterConfig
+from paramserver.config import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
+from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import (
     RequestCheckpoint,
     SetBatchSize,
@@ -25,7 +25,6 @@ from paramserver.scheduler.messages import (
     StopRun,
     WatchRun,
 )
-from paramserver.scheduler.run_document import RunDocument
 from paramserver.shard.replication.messages import CountSlices
 
 A = TypeVar("A")

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import aligned
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import aligned
+from paramserver.config import TableSpec
 from paramserver.shard.messages import PushReply, SliceVersion
 
 

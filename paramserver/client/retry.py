@@ -6,9 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from paramserver.base.timing import MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY
-from paramserver.base.waiting import Backoff
-from paramserver.cluster.map_view import MapSource
+from paramserver.base import MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
+from paramserver.cluster import MapSource
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, UnknownTable, Unsupported
 
 T = TypeVar("T")

@@ -11,11 +11,9 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from paramserver.base.arrays import Floats
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base import Floats, gather_or_cancel
 from paramserver.client.retry import Deadline, RetryState
-from paramserver.cluster.map import ClusterMap, Member, TableEntry
-from paramserver.cluster.map_view import MapPoller, MapSource
+from paramserver.cluster import ClusterMap, MapPoller, MapSource, Member, TableEntry
 from paramserver.errors import (
     DeadlineExceeded,
     Moved,
@@ -25,8 +23,7 @@ from paramserver.errors import (
     UnknownTable,
     WrongAttempt,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.shard.messages import SliceRef
 
 T = TypeVar("T")

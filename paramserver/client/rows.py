@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.client.routing import GroupCall, Router, SliceGroup
-from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
+from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
 from paramserver.errors import BadMessage, UserError
 from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 

@@ -7,18 +7,11 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.identity import new_identity
-from paramserver.base.loop import run_loop
-from paramserver.cluster.coordination.connecting import connect_observer
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.layout import is_name
-from paramserver.config.address import check_join
-from paramserver.config.loading import load
-from paramserver.config.secrets import read_secret
-from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.base import new_identity, run_loop
+from paramserver.cluster import Coordinator, connect_observer, is_name
+from paramserver.config import ClusterConfig, PeerConfig, check_join, load, read_secret
 from paramserver.errors import UserError
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc import Identity, TcpNetwork
 
 
 def get_run_config(

@@ -7,24 +7,26 @@ from collections.abc import Mapping
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.client.results import PushResult
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, check_integer, to_numpy
-from paramserver.config.spec.rows import (
+from paramserver.config import (
     LIBRARY_ROWS,
     Ids,
     Keys,
+    Optimizer,
     RowBlock,
     RowsSpec,
     SparseOptimizer,
+    TableSpec,
     coalesce,
     distinct_keys,
     ids_of,
+    parse_table_spec,
     put_rows,
     slice_offsets,
 )
-from paramserver.config.spec.table import Optimizer, TableSpec, parse_table_spec
 from paramserver.errors import NonFinite, ShardFull, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 

@@ -11,18 +11,13 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import NamedTuple
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
-from paramserver.base.spans import Span
-from paramserver.base.timing import LONG_POLL_FRACTION
+from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
-from paramserver.config.spec.clipping import global_norm
-from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, Ranges, overlapping
-from paramserver.config.spec.rows import Rows
+from paramserver.config import MAX_UNUSED_RANGES, Groups, Ranges, Rows, global_norm, overlapping
 from paramserver.errors import DeadlineExceeded
-from paramserver.shard.compression.slices import Encoded
+from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, Subtree
 
 MAX_SUMS_BYTES = 64 * 1024 * 1024

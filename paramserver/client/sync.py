@@ -17,16 +17,14 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from paramserver.base.arrays import Floats
-from paramserver.base.loop import run_loop
+from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
 from paramserver.client.results import PushResult
 from paramserver.client.sparse import SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
-from paramserver.cluster.map_view import CLIENT_CLOSED_MESSAGE
-from paramserver.config.spec.rows import DEFAULT_ROW_SLICES, SparseOptimizer, SparseOptimizerName
-from paramserver.config.spec.table import Optimizer
+from paramserver.cluster import CLIENT_CLOSED_MESSAGE
+from paramserver.config import DEFAULT_ROW_SLICES, Optimizer, SparseOptimizer, SparseOptimizerName
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
 
 T = TypeVar("T")

@@ -11,9 +11,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId, new_identity
-from paramserver.base.spans import Span
+from paramserver.base import Floats, PeerId, Span, new_identity
 from paramserver.client.checkpoints import request_checkpoint
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.retry import Deadline
@@ -22,16 +20,14 @@ from paramserver.client.rows import PulledRows, RowPayload, pull_rows
 from paramserver.client.steps import PartialSum, StepPush, body_for
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
-from paramserver.config.spec.rates import MAX_RATE
-from paramserver.config.spec.rows import Keys, Rows
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import MAX_RATE, Keys, Rows, TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
     ShardFull,
     StaleSequence,
     UserError,
 )
-from paramserver.shard.compression.slices import Encoded
+from paramserver.shard import Encoded
 from paramserver.shard.messages import (
     Initialize,
     Pull,

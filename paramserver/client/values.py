@@ -17,16 +17,16 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats, aligned, to_scalar
-from paramserver.config.spec.shapes import (
+from paramserver.base import Floats, aligned, to_scalar
+from paramserver.config import (
     MAX_DEPTH,
     SEQUENCE_TAGS,
     Shape,
     Shapes,
+    TableSpec,
     index_path,
     key_path,
 )
-from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NonFinite, UserError
 from paramserver.shard.messages import FLOAT32_MAX
 from paramserver_kernels.engine.magnitude import is_finite

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from typing import Any
 
-from paramserver.base.arrays import Floats, aligned
+from paramserver.base import Floats, aligned
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.values import check_number, flatten, unflatten
 from paramserver.errors import ParamserverError, Rejected, UserError

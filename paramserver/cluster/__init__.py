@@ -16,3 +16,67 @@ assigns no examples (see `paramserver.scheduler`).
     run_specs           parses the configurations of submitted runs
     messages            the requests that any peer serves
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.cluster.chain import Batch, CatchUpStatus, Position, Replica, ReplicaRole
+    from paramserver.cluster.coordination.connecting import connect_observer, open_store
+    from paramserver.cluster.coordination.coordinator import Coordinator
+    from paramserver.cluster.coordination.documents import Document
+    from paramserver.cluster.coordination.layout import is_name
+    from paramserver.cluster.coordination.members import MemberInfo
+    from paramserver.cluster.coordination.records import Records
+    from paramserver.cluster.coordination.store.embedded import EmbeddedStore
+    from paramserver.cluster.coordination.store.service import StoreService
+    from paramserver.cluster.coordination.store.session import CoordinationStore
+    from paramserver.cluster.failure_detector import FailureDetector, has_exited
+    from paramserver.cluster.joining import (
+        WILDCARDS,
+        announced_address,
+        register,
+        verify_membership,
+    )
+    from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS, table_bytes
+    from paramserver.cluster.leader.durable import (
+        RESTORE_PENDING,
+        absent_chains,
+        restore_tables,
+        storage_shards,
+        tables_to_restore,
+        with_checkpoints,
+    )
+    from paramserver.cluster.leader.placement import BACKUP_FANOUT
+    from paramserver.cluster.leader.recovery_timer import MAX_POLL_GAP
+    from paramserver.cluster.leader.service import Leader
+    from paramserver.cluster.leader.view import LeaderView, is_registered
+    from paramserver.cluster.map import (
+        STARVED,
+        Chain,
+        ClusterMap,
+        Member,
+        RunEntry,
+        TableEntry,
+        TableStorage,
+        initial_map,
+        parse_map,
+        position_in,
+        positions_of,
+        read_map,
+        removed_members,
+    )
+    from paramserver.cluster.map_view import (
+        CLIENT_CLOSED_MESSAGE,
+        LocalMap,
+        MapPoller,
+        MapSource,
+        MapView,
+        RemoteMap,
+    )
+    from paramserver.cluster.run_specs import read_spec
+    from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
+    from paramserver.cluster.stored_map import StoredMap
+else:
+    __getattr__ = lazy_exports(__name__)

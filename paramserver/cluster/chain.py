@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
 
-from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.base import ChainOwner, PeerId
 from paramserver.errors import Moved, NotReady, Rejected
 
 C = TypeVar("C")

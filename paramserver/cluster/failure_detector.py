@@ -20,8 +20,7 @@ import asyncio
 import logging
 from dataclasses import KW_ONLY, dataclass
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import (
+from paramserver.base import (
     MAX_MISSED_PROBES,
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
@@ -29,14 +28,15 @@ from paramserver.base.timing import (
     REFUSED_BACKOFF_FRACTION,
     SUSPECT_AFTER_REFUSED,
     SUSPECT_LEADER_AFTER_REFUSED,
+    Backoff,
+    Notifier,
+    PeerId,
 )
-from paramserver.base.waiting import Backoff, Notifier
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Probe, ProbeReply
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError
-from paramserver.rpc.network import Channel
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc import Channel, ConnectionPool
 
 log = logging.getLogger(__name__)
 

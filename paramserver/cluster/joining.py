@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 import socket
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import PROBE_TIMEOUT
+from paramserver.base import PROBE_TIMEOUT, PeerId
 from paramserver.cluster.coordination.coordinator import MemberInfo
 from paramserver.cluster.coordination.members import Members
-from paramserver.config.address import join_address
+from paramserver.config import join_address
 from paramserver.errors import ConfigurationError, NodeExists, NotReady, RequestFailed
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc import ConnectionPool
 
 log = logging.getLogger(__name__)
 

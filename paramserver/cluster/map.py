@@ -23,15 +23,22 @@ from pydantic import (
     model_validator,
 )
 
-from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
 from paramserver.cluster.leader.placement import place
-from paramserver.config.spec.models import FrozenModel
-from paramserver.config.spec.rates import MAX_SAFE_INTEGER
-from paramserver.config.spec.run import RECIPE_TASK, Attempt, RunSpec, TaskKind, WorkerScope
-from paramserver.config.spec.table import FOLDER_PATTERN, TableSpec
-from paramserver.config.untrusted import parse_strict
+from paramserver.config import (
+    FOLDER_PATTERN,
+    MAX_SAFE_INTEGER,
+    RECIPE_TASK,
+    Attempt,
+    FrozenModel,
+    RunSpec,
+    TableSpec,
+    TaskKind,
+    WorkerScope,
+    parse_strict,
+)
 from paramserver.errors import InvalidDocument, VersionMismatch
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]

@@ -7,20 +7,21 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import (
+from paramserver.base import (
     HEDGE_DELAY,
     MAP_REPLY_TIMEOUT,
     MAX_RETRY_DELAY,
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
+    Notifier,
+    PeerId,
+    cancel_and_wait,
+    hedged_request,
 )
-from paramserver.base.waiting import Notifier, cancel_and_wait, hedged_request
 from paramserver.cluster.map import ClusterMap, parse_map, removed_members
 from paramserver.cluster.messages import GetMap
 from paramserver.errors import ClientClosed, NotReady, ParamserverError
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import ConnectionPool, RequestMessage
 
 log = logging.getLogger(__name__)
 

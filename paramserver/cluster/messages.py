@@ -7,9 +7,8 @@ from typing import Annotated, Literal, NamedTuple, get_args
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from paramserver.config.spec.table import FOLDER_PATTERN
-from paramserver.rpc.transfer_times import Transfers
-from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, message
+from paramserver.config import FOLDER_PATTERN
+from paramserver.rpc import Count, RequestMessage, Seconds, Transfers, message
 
 Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
 """One component of a path in the storage."""

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from paramserver.cluster.coordination.documents import Document
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.untrusted import parse_strict
+from paramserver.config import RunSpec, parse_strict
 from paramserver.errors import InvalidDocument
 
 

@@ -10,14 +10,10 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
-from paramserver.base.clock import Clock
-from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import MIN_RETRY_DELAY, REPORT_UNREACHABLE_AFTER
+from paramserver.base import MIN_RETRY_DELAY, REPORT_UNREACHABLE_AFTER, ChainOwner, Clock, PeerId
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Buffer
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import Buffer, ConnectionPool, RequestMessage
 
 log = logging.getLogger(__name__)
 

@@ -15,3 +15,177 @@ training are declared in `nodes`, which loads them with the functions here.
     secrets           finds, creates and reads the cluster's secret
     spec/             the specifications of tables, optimizers and runs
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.config.address import (
+        EnsembleAddress,
+        check_join,
+        is_loopback,
+        is_peer_address,
+        join_address,
+        parse_address,
+        split_address,
+    )
+    from paramserver.config.documents import (
+        MAX_DOCUMENT_BYTES,
+        Key,
+        is_deeper,
+        leaves,
+        parse_document,
+        read_document,
+        split_key,
+        to_toml,
+        toml_value,
+    )
+    from paramserver.config.error_messages import format_first_error
+    from paramserver.config.fields import annotation_at, list_keys, parse_text, section_at
+    from paramserver.config.launch import (
+        MIN_PEER_BYTES,
+        KubernetesConfig,
+        LaunchConfig,
+        ManagerName,
+        SparkConfig,
+    )
+    from paramserver.config.layers import COMMAND_LINE, DEFAULT, to_options
+    from paramserver.config.loading import LoadedConfig, list_values, load
+    from paramserver.config.secrets import (
+        create_secret_file,
+        default_secret_file,
+        read_default_secret,
+        read_private_file,
+        read_secret,
+        read_secret_file,
+        read_status_token,
+    )
+    from paramserver.config.sections import (
+        DEFAULT_TIMEOUT,
+        MAX_MICROBATCHES,
+        ClusterConfig,
+        DeviceConfig,
+        FilePath,
+        Fraction,
+        PeerConfig,
+        PositiveInt,
+        Seconds,
+        Section,
+        StatusConfig,
+        Text,
+        TlsConfig,
+        ZooKeeperConfig,
+        expand_path,
+        field_error,
+        reject_credentials,
+    )
+    from paramserver.config.spec.clipping import clip_factor, global_norm
+    from paramserver.config.spec.groups import (
+        MAX_UNUSED_RANGES,
+        MAX_WEIGHT,
+        BoundedGroups,
+        BoundedRanges,
+        Groups,
+        ParameterGroup,
+        Ranges,
+        check_groups,
+        check_unused,
+        complement,
+        first_difference,
+        intersection,
+        local_groups,
+        local_ranges,
+        overlapping,
+    )
+    from paramserver.config.spec.models import FrozenModel, format_spec_error
+    from paramserver.config.spec.rates import (
+        MAX_RATE,
+        MAX_SAFE_INTEGER,
+        CosineDecay,
+        RateValue,
+        rate_at,
+    )
+    from paramserver.config.spec.reduction import children, is_subtree, parent, subtrees
+    from paramserver.config.spec.rows import (
+        DEFAULT_ROW_SLICES,
+        KEY_BYTES,
+        LIBRARY_ROWS,
+        MAX_DIM,
+        MAX_PUSH_BYTES,
+        MAX_SPARSE_TABLES,
+        Ids,
+        Keys,
+        RowBlock,
+        Rows,
+        RowsSpec,
+        SparseOptimizer,
+        SparseOptimizerName,
+        SparseTableName,
+        add_blocks,
+        coalesce,
+        distinct_keys,
+        ids_of,
+        initial_rows,
+        keys_of,
+        merge_blocks,
+        put_rows,
+        read_blocks,
+        slice_offsets,
+    )
+    from paramserver.config.spec.run import (
+        MAX_ATTEMPTS,
+        MAX_EPOCHS,
+        MAX_EXAMPLES,
+        MAX_LOCAL_STEPS,
+        MAX_METRICS,
+        MAX_STEPS_PER_CALL,
+        OVERFLOW_LOSS,
+        RECIPE_TASK,
+        SCRIPT_TASK,
+        Attempt,
+        Count,
+        DilocoSpec,
+        EarlyStoppingSpec,
+        MetricName,
+        Mode,
+        Phase,
+        PretrainedLayer,
+        RunSpec,
+        Sums,
+        TaskKind,
+        WorkerScope,
+        check_metric_mode,
+    )
+    from paramserver.config.spec.shapes import (
+        MAX_DEPTH,
+        SEQUENCE_TAGS,
+        Shape,
+        Shapes,
+        index_path,
+        key_path,
+    )
+    from paramserver.config.spec.slicing import ITEMSIZE, MAX_SLICES, MIN_SLICE_BYTES
+    from paramserver.config.spec.table import (
+        DEFAULT_DENSITY,
+        FOLDER_PATTERN,
+        MAX_TABLE_MICROBATCHES,
+        MOMENTUM_OPTIMIZERS,
+        RESERVED_COPIES,
+        CodecName,
+        Combine,
+        Compression,
+        Hyperparameters,
+        Limit,
+        Optimizer,
+        OptimizerPhase,
+        TableSpec,
+        check_table_name,
+        optimizer_spec,
+        parse_table_spec,
+        shadow_bytes,
+    )
+    from paramserver.config.spec.window import Window
+    from paramserver.config.untrusted import parse_strict
+else:
+    __getattr__ = lazy_exports(__name__)

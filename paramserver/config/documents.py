@@ -11,7 +11,7 @@ from typing import Any
 
 import tomli_w
 
-from paramserver.base.files import open_file
+from paramserver.base import open_file
 from paramserver.errors import ConfigurationError
 
 MAX_DOCUMENT_BYTES = 4 << 20

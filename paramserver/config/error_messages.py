@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from paramserver.base.wording import did_you_mean
+from paramserver.base import did_you_mean
 from paramserver.config.documents import Key, dotted
 from paramserver.config.fields import annotation_at, list_keys, literal_choices, section_at
 

@@ -10,8 +10,7 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from paramserver.base.files import open_file
-from paramserver.base.identity import secret_file_name
+from paramserver.base import open_file, secret_file_name
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError

@@ -23,8 +23,12 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from paramserver.base.identity import secret_file_name
-from paramserver.base.timing import MIN_TIMEOUT, SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION
+from paramserver.base import (
+    MIN_TIMEOUT,
+    SESSION_TIMEOUT,
+    SESSION_TIMEOUT_FRACTION,
+    secret_file_name,
+)
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES

@@ -10,3 +10,63 @@ commands that print its output are in `paramserver.cli` and `nodes.cli`.
 - `doctor` checks a machine and its connections to a cluster.
 - `planning` predicts a run's traffic and throughput.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.monitor.doctor import run_checks
+    from paramserver.monitor.doctor.checks.tune import tune_devices
+    from paramserver.monitor.doctor.cluster import check_cluster
+    from paramserver.monitor.doctor.dial_back import DialBackService
+    from paramserver.monitor.doctor.links import measure_cluster
+    from paramserver.monitor.doctor.measurement import send_bytes
+    from paramserver.monitor.events.event_log import EventLog
+    from paramserver.monitor.events.history import History
+    from paramserver.monitor.events.mailbox import Mailbox
+    from paramserver.monitor.events.peer_log import log_cluster_events
+    from paramserver.monitor.events.progress import (
+        ProgressDisplay,
+        format_shares,
+        in_foreground,
+        in_terminal,
+    )
+    from paramserver.monitor.events.progress_lines import (
+        ProgressLines,
+        ProgressMode,
+        open_progress,
+        with_row_progress,
+    )
+    from paramserver.monitor.events.run_page import RunPage
+    from paramserver.monitor.health.monitor import HealthMonitor
+    from paramserver.monitor.planning.local_steps import (
+        ENOUGH_ROUNDS,
+        LOCAL_STEPS,
+        allowed_local_steps,
+    )
+    from paramserver.monitor.planning.throughput import Prediction, is_predictable, predict
+    from paramserver.monitor.planning.timings import CodecTimings, Link, Timings
+    from paramserver.monitor.planning.traffic import Cluster
+    from paramserver.monitor.status.connections import HttpServer
+    from paramserver.monitor.status.document import (
+        ListedRun,
+        Status,
+        describe_cluster,
+        describe_tables,
+    )
+    from paramserver.monitor.status.host_check import is_allowed_host
+    from paramserver.monitor.status.server import (
+        StatusServer,
+        StatusServerFactory,
+        connection_limit,
+        listen,
+        page_url,
+    )
+    from paramserver.monitor.status.snapshot import StatusBuilder
+    from paramserver.monitor.status.text import format_status, format_tables
+    from paramserver.monitor.tracking.mlflow_writer import MlflowWriter
+    from paramserver.monitor.tracking.tensorboard_writer import TensorBoardWriter
+    from paramserver.monitor.tracking.tracker import Tracker, Writer
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -13,3 +13,29 @@ Start reading at `peer`.
     driver_process  runs the driver of a detached run as a child of a shard
     launch/         starts and supervises the peers of a run, locally or on a cluster manager
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.peer.driver_process import DriverJob, run_driver_process
+    from paramserver.peer.launch.bootstrap import BootstrapInfo
+    from paramserver.peer.launch.children import partition_cores
+    from paramserver.peer.launch.foreground import run_together
+    from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerCommand
+    from paramserver.peer.launch.lifeline import (
+        die_with_launcher,
+        die_with_parent,
+        read_bootstrap_info,
+        watch_lifeline,
+    )
+    from paramserver.peer.launch.local_runs import LocalRun, find_local_run, register_local_run
+    from paramserver.peer.launch.logs import report_startup_progress
+    from paramserver.peer.launch.managers import MANAGERS, create_launcher
+    from paramserver.peer.launch.managers.local import LOOPBACK
+    from paramserver.peer.launch.supervisor import Supervisor, Verdict
+    from paramserver.peer.peer import Peer
+    from paramserver.peer.watchdog import watch_coordinator, watch_driver
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -31,22 +31,23 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LEAVE_TIMEOUT, MIN_RETRY_DELAY, POLL_INTERVAL
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.base.wording import pluralize
-from paramserver.checkpoint.tables.service import DurableTables
-from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.cluster.map import Chain, RunEntry
-from paramserver.cluster.map_view import MapView
+from paramserver.base import (
+    LEAVE_TIMEOUT,
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+    PeerId,
+    cancel_and_wait,
+    pluralize,
+)
+from paramserver.checkpoint import DurableTables
+from paramserver.cluster import Chain, Coordinator, MapView, MemberInfo, RunEntry
 from paramserver.cluster.messages import DrainPeer, DrainStatus, Probe
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer.map_exchange import MapExchange
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Request, Response, handles
-from paramserver.scheduler.host import SchedulerHost
+from paramserver.rpc import ConnectionPool, Request, Response, handles
+from paramserver.scheduler import SchedulerHost
 from paramserver.scheduler.messages import StopRun
-from paramserver.training.context import Role
+from paramserver.training import Role
 
 log = logging.getLogger(__name__)
 

@@ -7,14 +7,13 @@ import logging
 import tempfile
 from pathlib import Path
 
-from paramserver.base.identity import new_identity
-from paramserver.config.sections import PeerConfig
-from paramserver.config.spec.models import FrozenModel
+from paramserver.base import new_identity
+from paramserver.config import FrozenModel, PeerConfig
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import POLL_INTERVAL, Child, stop_children
 from paramserver.peer.launch.launcher import PeerCommand
 from paramserver.peer.peer import Peer
-from paramserver.training.detached.stored import RunState
+from paramserver.training import RunState
 
 log = logging.getLogger(__name__)
 

@@ -11,15 +11,11 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.map import ClusterMap, parse_map
-from paramserver.cluster.map_view import MapView
+from paramserver.base import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL, PeerId
+from paramserver.cluster import ClusterMap, Coordinator, MapView, parse_map
 from paramserver.cluster.messages import GetMap, OfferMap, OfferMapReply, Probe
 from paramserver.errors import ParamserverError
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Request, Response, handles
+from paramserver.rpc import ConnectionPool, Request, Response, handles
 
 log = logging.getLogger(__name__)
 

@@ -10,63 +10,68 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
-from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import (
+from paramserver.base import (
     LONG_POLL_FRACTION,
     RECONNECT_BACKOFF_FRACTION,
     REJOIN_GRACE,
     STORE_CONNECT_TIMEOUT_FRACTION,
+    Clock,
+    PeerId,
+    root_cause,
 )
-from paramserver.base.waiting import root_cause
-from paramserver.checkpoint.storage.directory import Directory
-from paramserver.checkpoint.tables.restorer import Restorer
-from paramserver.checkpoint.tables.service import DurableTables
-from paramserver.cluster.coordination.connecting import open_store
-from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.cluster.coordination.store.embedded import EmbeddedStore
-from paramserver.cluster.coordination.store.service import StoreService
-from paramserver.cluster.coordination.store.session import CoordinationStore
-from paramserver.cluster.failure_detector import FailureDetector
-from paramserver.cluster.joining import WILDCARDS, announced_address, register, verify_membership
-from paramserver.cluster.leader.service import Leader
-from paramserver.cluster.map import ClusterMap, initial_map, removed_members
-from paramserver.cluster.map_view import LocalMap, MapView
-from paramserver.cluster.sender import LinkMonitor
-from paramserver.cluster.stored_map import StoredMap
-from paramserver.config.address import is_loopback
-from paramserver.config.secrets import read_status_token
-from paramserver.config.sections import PeerConfig
-from paramserver.config.spec.run import WorkerScope
+from paramserver.checkpoint import Directory, DurableTables, Restorer
+from paramserver.cluster import (
+    WILDCARDS,
+    ClusterMap,
+    CoordinationStore,
+    Coordinator,
+    EmbeddedStore,
+    FailureDetector,
+    Leader,
+    LinkMonitor,
+    LocalMap,
+    MapView,
+    MemberInfo,
+    StoredMap,
+    StoreService,
+    announced_address,
+    initial_map,
+    open_store,
+    register,
+    removed_members,
+    verify_membership,
+)
+from paramserver.config import PeerConfig, WorkerScope, is_loopback, read_status_token
 from paramserver.errors import NotReady
-from paramserver.monitor.doctor.dial_back import DialBackService
-from paramserver.monitor.doctor.measurement import send_bytes
+from paramserver.monitor import (
+    DialBackService,
+    HealthMonitor,
+    StatusBuilder,
+    StatusServer,
+    StatusServerFactory,
+    send_bytes,
+)
 from paramserver.monitor.doctor.messages import BytesRequest
-from paramserver.monitor.health.monitor import HealthMonitor
-from paramserver.monitor.status.server import StatusServer, StatusServerFactory
-from paramserver.monitor.status.snapshot import StatusBuilder
 from paramserver.peer.drain import Drain
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.requests import RequestRouter
-from paramserver.rpc.dial_monitor import DialMonitor
-from paramserver.rpc.inprocess import LoopbackChannel
-from paramserver.rpc.network import Listener, Network
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.receive_budget import ReceiveBudget
-from paramserver.rpc.requests import collect_handlers
-from paramserver.rpc.tcp.liveness import idle_timeout_for
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.tcp.sockets import is_local
-from paramserver.rpc.wire.handshake import Identity
-from paramserver.scheduler.host import SchedulerHost
-from paramserver.shard.applier import Applier
-from paramserver.shard.replication.replicator import Replicator
-from paramserver.shard.rows.partition import RowMemory
-from paramserver.shard.service import Shard
-from paramserver.shard.store import SliceStore
-from paramserver.training.blobs.relay import BlobRelay
-from paramserver.training.context import Role
+from paramserver.rpc import (
+    ConnectionPool,
+    DialMonitor,
+    Identity,
+    Listener,
+    LoopbackChannel,
+    Network,
+    ReceiveBudget,
+    TcpNetwork,
+    collect_handlers,
+    idle_timeout_for,
+    is_local,
+)
+from paramserver.scheduler import SchedulerHost
+from paramserver.shard import Applier, Replicator, RowMemory, Shard, SliceStore
+from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
 
 CLOSE_TIMEOUT = 1.0

@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION
-from paramserver.checkpoint.tables.restorer import Restorer
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.leader.durable import RESTORE_PENDING
-from paramserver.cluster.leader.service import Leader
-from paramserver.cluster.map_view import MapView
+from paramserver.base import LONG_POLL_FRACTION, PeerId
+from paramserver.checkpoint import Restorer
+from paramserver.cluster import RESTORE_PENDING, Coordinator, Leader, MapView
 from paramserver.cluster.messages import (
     AwaitRestore,
     CreateTable,
@@ -23,10 +19,10 @@ from paramserver.cluster.messages import (
     ProbeReply,
     TablesChanged,
 )
-from paramserver.config.spec.table import parse_table_spec
+from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady, Unsupported
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import (
+from paramserver.rpc import (
+    ConnectionPool,
     Handler,
     HandlerResult,
     Request,

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.hosts import connect_to
-from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
-from paramserver.config.address import split_address
+from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, PauseAwareClock, connect_to
+from paramserver.config import split_address
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
 

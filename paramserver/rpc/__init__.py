@@ -14,3 +14,45 @@ and the callers decide what to retry. Start reading at `network`, and then read 
     wire/            the format of frames and messages, and the handshake, without I/O
     tcp/             the implementation over TCP and Unix sockets, with TLS and shared memory
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.rpc.dial_monitor import DialMonitor
+    from paramserver.rpc.inprocess import LoopbackChannel
+    from paramserver.rpc.network import Channel, Listener, Network, Traffic
+    from paramserver.rpc.pool import ConnectionPool
+    from paramserver.rpc.receive_budget import ReceiveBudget, size_class
+    from paramserver.rpc.requests import (
+        Buffer,
+        Handler,
+        HandlerResult,
+        Request,
+        Requester,
+        Response,
+        await_response,
+        byte_view,
+        collect_handlers,
+        handles,
+    )
+    from paramserver.rpc.tcp.dial import connect
+    from paramserver.rpc.tcp.liveness import idle_timeout_for
+    from paramserver.rpc.tcp.network import TcpNetwork
+    from paramserver.rpc.tcp.server import Server
+    from paramserver.rpc.tcp.sockets import is_local
+    from paramserver.rpc.transfer_times import Transfers, TransferTimes
+    from paramserver.rpc.wire.codec import pack, unpack
+    from paramserver.rpc.wire.frames import Limits
+    from paramserver.rpc.wire.handshake import MAX_NAME, Identity
+    from paramserver.rpc.wire.registry import (
+        Count,
+        RequestMessage,
+        Seconds,
+        decode,
+        encode,
+        message,
+    )
+else:
+    __getattr__ = lazy_exports(__name__)

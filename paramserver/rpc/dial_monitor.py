@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.base.clock import Clock
-from paramserver.base.timing import FORGET_FAILED_DIAL_AFTER, REPORT_UNREACHABLE_AFTER
+from paramserver.base import FORGET_FAILED_DIAL_AFTER, REPORT_UNREACHABLE_AFTER, Clock
 from paramserver.rpc.network import Channel, Listener, Network, Traffic
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Handler

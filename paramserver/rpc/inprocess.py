@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from paramserver.base.waiting import Notifier
+from paramserver.base import Notifier
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
 from paramserver.rpc.incoming import IncomingRequests
 from paramserver.rpc.receive_budget import (

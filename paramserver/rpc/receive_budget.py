@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 
 T = TypeVar("T")
 

@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
-from paramserver.base.arrays import Floats
-from paramserver.base.waiting import Notifier
+from paramserver.base import Floats, Notifier
 from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.wire.handshake import Identity

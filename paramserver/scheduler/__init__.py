@@ -16,3 +16,30 @@ which runs start or which workers a run gets (see `paramserver.cluster.leader`).
 
 Start reading at `paramserver.scheduler.machine.handlers.handle`.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.scheduler.advice import microbatches_setting
+    from paramserver.scheduler.host import SchedulerHost
+    from paramserver.scheduler.machine.progress import SavedProgress
+    from paramserver.scheduler.machine.run import Run
+    from paramserver.scheduler.run_document import (
+        EpochEnd,
+        JournalEvent,
+        RunDocument,
+        TimeBreakdownDocument,
+        TimeDocument,
+        ValidationEnd,
+        Validations,
+        WorkerDocument,
+        checkpoint_age,
+        epoch_ends,
+    )
+    from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
+    from paramserver.scheduler.work.evaluation import EVAL_RANGE_SIZE, Split
+    from paramserver.scheduler.work.ranges import MAX_RESERVED
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -5,7 +5,7 @@ The same setting is a key in a recipe, but an argument or an option in a script.
 
 from __future__ import annotations
 
-from paramserver.config.spec.run import RunSpec
+from paramserver.config import RunSpec
 
 
 def microbatches_setting(spec: RunSpec, count: int | None = None) -> str:

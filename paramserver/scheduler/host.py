@@ -10,19 +10,22 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
-from paramserver.base.clock import Clock
-from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
-from paramserver.cluster.chain import CatchUpStatus, Position
-from paramserver.cluster.map import ClusterMap, Member, RunEntry, position_in, removed_members
-from paramserver.cluster.map_view import MapView
-from paramserver.cluster.run_specs import read_spec
-from paramserver.cluster.sender import LinkMonitor
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.untrusted import parse_strict
+from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, ChainOwner, Clock, PeerId
+from paramserver.cluster import (
+    CatchUpStatus,
+    ClusterMap,
+    LinkMonitor,
+    MapView,
+    Member,
+    Position,
+    RunEntry,
+    position_in,
+    read_spec,
+    removed_members,
+)
+from paramserver.config import RunSpec, parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsupported
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, HandlerResult, Request
+from paramserver.rpc import ConnectionPool, Handler, HandlerResult, Request
 from paramserver.scheduler.machine.report import RunSummary
 from paramserver.scheduler.messages import WatchRun
 from paramserver.scheduler.replicated.replica import RunReplica

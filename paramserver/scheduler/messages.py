@@ -11,11 +11,8 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, SkipValidation
 
-from paramserver.config.spec.groups import MAX_WEIGHT
-from paramserver.config.spec.rates import RateValue
-from paramserver.config.spec.run import Sums
-from paramserver.config.spec.window import Window
-from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.config import MAX_WEIGHT, RateValue, Sums, Window
+from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.run_document import RunDocument, Validation
 
 Increment = Annotated[int, Field(ge=0, le=1 << 40)]

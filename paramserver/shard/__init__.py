@@ -19,3 +19,43 @@ which handles pulls and pushes, and then read `slice`.
     compression/        compressed pushes and pulls
     replication/        the replication of slices to their backups
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.shard.applier import Applier
+    from paramserver.shard.compression.shadows import MAX_SHADOWS, NO_SHADOW
+    from paramserver.shard.compression.slices import (
+        Bytes,
+        Encoded,
+        ErrorFeedback,
+        SliceCodec,
+        fits_event_loop,
+    )
+    from paramserver.shard.memory import allocate_resident
+    from paramserver.shard.pinning import (
+        PinAtWork,
+        PinWork,
+        SliceSnapshot,
+        load_snapshot,
+        weights_of,
+    )
+    from paramserver.shard.replication.replicator import ReplicationCounters, Replicator
+    from paramserver.shard.rows.optimizers import warm_records
+    from paramserver.shard.rows.partition import (
+        COUNTER_WIDTH,
+        RowMemory,
+        RowPartition,
+        RowSnapshot,
+        store_widths,
+    )
+    from paramserver.shard.rows.scan import chunk_rows, read_pinned
+    from paramserver.shard.service import Shard
+    from paramserver.shard.slice import DEMOTED, Slice
+    from paramserver.shard.snapshots import load_rows, require_room
+    from paramserver.shard.store import SliceStore
+    from paramserver.shard.table import ShardTable
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
-from paramserver.base.timing import MIN_RETRY_DELAY
-from paramserver.base.waiting import Notifier
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import MIN_RETRY_DELAY, Notifier
+from paramserver.config import TableSpec
 from paramserver.errors import (
     ConnectionLost,
     NotReady,

@@ -28,7 +28,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.errors import Evicted, StaleSequence
 from paramserver.shard.replication.messages import (
     DedupEntry,

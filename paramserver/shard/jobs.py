@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from paramserver.base.arrays import Doubles, Floats
+from paramserver.base import Doubles, Floats
 from paramserver.shard.memory import allocate
 from paramserver.shard.replication.messages import OuterStep
 from paramserver.shard.rounds.outer_step import apply_outer_step, checksum_of

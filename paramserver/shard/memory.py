@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from paramserver.base.arrays import Floats, aligned
+from paramserver.base import Floats, aligned
 from paramserver.errors import OutOfMemory
 
 MIN_RECYCLED_SIZE = 1 << 15

@@ -12,12 +12,9 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.groups import BoundedGroups, BoundedRanges
-from paramserver.config.spec.rates import RateValue
-from paramserver.config.spec.rows import MAX_SPARSE_TABLES
-from paramserver.rpc.wire.handshake import MAX_NAME
-from paramserver.rpc.wire.registry import Count, RequestMessage, Seconds, message
+from paramserver.base import PeerId
+from paramserver.config import MAX_SPARSE_TABLES, BoundedGroups, BoundedRanges, RateValue
+from paramserver.rpc import MAX_NAME, Count, RequestMessage, Seconds, message
 
 FLOAT32_MAX = 3.4028234663852886e38
 MAX_PULL_BYTES = 32 << 20

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from paramserver.rpc.requests import (
-    Response,
-)
+from paramserver.rpc import Response
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.messages import (
     PullReply,

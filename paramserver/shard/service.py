@@ -9,14 +9,9 @@ from functools import partial
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, report_interval
-from paramserver.base.waiting import precise_clock
-from paramserver.cluster.leader.admission import table_bytes
-from paramserver.cluster.map import ClusterMap, positions_of
-from paramserver.config.spec.rows import Rows, read_blocks
-from paramserver.config.spec.table import shadow_bytes
+from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, precise_clock, report_interval
+from paramserver.cluster import ClusterMap, positions_of, table_bytes
+from paramserver.config import Rows, read_blocks, shadow_bytes
 from paramserver.errors import (
     BadMessage,
     NonFinite,
@@ -24,8 +19,7 @@ from paramserver.errors import (
     ParamserverError,
     WrongAttempt,
 )
-from paramserver.rpc.receive_budget import size_class
-from paramserver.rpc.requests import (
+from paramserver.rpc import (
     Handler,
     HandlerResult,
     Request,
@@ -33,6 +27,7 @@ from paramserver.rpc.requests import (
     await_response,
     collect_handlers,
     handles,
+    size_class,
 )
 from paramserver.shard import replies, snapshots
 from paramserver.shard.applier import Applier

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Copy

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.rows import RowBlock, slice_offsets
+from paramserver.base import Floats
+from paramserver.config import RowBlock, slice_offsets
 from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, ShardFull
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import allocate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import TableSpec
 from paramserver.errors import BadMessage, Moved, UnknownTable
 from paramserver.shard.messages import PushedSlice, SliceRef
 from paramserver.shard.rows.partition import RowMemory

@@ -7,9 +7,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
-from paramserver.base.histogram import Histogram
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.table import TableSpec, optimizer_spec
+from paramserver.base import Histogram, PeerId
+from paramserver.config import TableSpec, optimizer_spec
 from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.compression.slices import SliceCodec

@@ -12,3 +12,63 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `context` lists the parts of a peer that a driver or a worker may use.
 - `events` and `result` describe a run's progress and its outcome.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.training.blobs.relay import BlobRelay
+    from paramserver.training.context import PeerContext, Role, run_router
+    from paramserver.training.detached.client import StoredRuns, connect_stored_runs
+    from paramserver.training.detached.host import DriverHost
+    from paramserver.training.detached.stored import (
+        RunState,
+        StoredRun,
+        Submission,
+        already_training,
+        parse,
+    )
+    from paramserver.training.detached.writer import LOG_FILE, RunWriter, StoredDriver
+    from paramserver.training.driver.best_model import BEST_FILE, link, read_validation
+    from paramserver.training.driver.directory import (
+        LOCK_FILE,
+        RUNS,
+        RunDirectory,
+        is_locked,
+        owning_directory,
+        run_directory,
+    )
+    from paramserver.training.driver.driver import Driver, StateListener, missing_peers
+    from paramserver.training.driver.ownership import discard, read_submitted, withdraw
+    from paramserver.training.driver.plan import Plan, Resume, needs_storage, new_run_name
+    from paramserver.training.driver.restarts import drive
+    from paramserver.training.events import (
+        EVENTS_FILE,
+        Event,
+        EventStream,
+        Gap,
+        Sink,
+        with_validation,
+    )
+    from paramserver.training.result import RESULT_FILE, Result
+    from paramserver.training.task import (
+        FULL_BATCH,
+        MAX_PROBED_PARAMETERS,
+        BlobFetcher,
+        Compute,
+        LocalCompute,
+        LocalSteps,
+        MicrobatchInfo,
+        ReportActivity,
+        RowGradient,
+        RowReader,
+        RunSolver,
+        SolverOutcome,
+        StepResult,
+        Task,
+    )
+    from paramserver.training.worker.diloco import CALL_SECONDS
+    from paramserver.training.worker.role import WorkerRole
+else:
+    __getattr__ = lazy_exports(__name__)

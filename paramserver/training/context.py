@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from paramserver.base.identity import PeerId
-from paramserver.client.routing import Router
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.map_view import LocalMap, MapView
-from paramserver.config.sections import PeerConfig
-from paramserver.config.spec.run import RunSpec, WorkerScope
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler
-from paramserver.scheduler.host import SchedulerHost
+from paramserver.base import PeerId
+from paramserver.client import Router
+from paramserver.cluster import Coordinator, LocalMap, MapView
+from paramserver.config import PeerConfig, RunSpec, WorkerScope
+from paramserver.rpc import ConnectionPool, Handler
+from paramserver.scheduler import SchedulerHost
 
 
 class PeerContext(Protocol):

@@ -9,12 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal, TypedDict
 
-from paramserver.scheduler.run_document import (
-    EpochEnd,
-    JournalEvent,
-    RunDocument,
-    ValidationEnd,
-)
+from paramserver.scheduler import EpochEnd, JournalEvent, RunDocument, ValidationEnd
 from paramserver.training.result import Result
 
 

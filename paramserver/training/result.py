@@ -6,11 +6,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.files import write_atomic
-from paramserver.base.json_documents import encode_json
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from paramserver.base import encode_json, write_atomic
+from paramserver.checkpoint import ObjectUrl, parse_location
 from paramserver.errors import TryAgain
-from paramserver.scheduler.run_document import RunDocument, TimeBreakdownDocument, Validations
+from paramserver.scheduler import RunDocument, TimeBreakdownDocument, Validations
 
 RESULT_FILE = "result.json"
 

@@ -23,16 +23,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_checkable
 
-from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
-from paramserver.config.spec.groups import ParameterGroup
-from paramserver.config.spec.rows import Ids
-from paramserver.config.spec.run import RunSpec
-from paramserver.scheduler.work.evaluation import Split
+from paramserver.base import Floats, Span
+from paramserver.config import Ids, ParameterGroup, RunSpec
+from paramserver.scheduler import Split
 from paramserver_kernels.codec import CodecRunner
 
 if TYPE_CHECKING:  # slow to import, and models import this module
-    from paramserver.checkpoint.runs.files import Checkpoint
+    from paramserver.checkpoint import Checkpoint
     from paramserver.training.context import PeerContext
 
 MAX_PROBED_PARAMETERS = 1 << 22

@@ -22,7 +22,7 @@ from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import IdSchema, Schema
 from nodes.builtin.data.sources import load_dataset
-from nodes.run.sampling import permutation
+from nodes.run import permutation
 
 __all__ = [
     "DataConfig",

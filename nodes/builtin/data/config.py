@@ -13,10 +13,8 @@ from pydantic import AfterValidator, BeforeValidator, Field, Strict, model_valid
 from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.paths import is_pattern, pattern_root, sample_parts
 from nodes.builtin.data.pipeline.config import Direction, Size, StepConfig
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
-from paramserver.config.fields import parse_text
-from paramserver.config.sections import FilePath, Fraction, Section, field_error
-from paramserver.config.spec.run import MAX_EXAMPLES
+from paramserver.checkpoint import ObjectUrl, parse_location
+from paramserver.config import MAX_EXAMPLES, FilePath, Fraction, Section, field_error, parse_text
 
 SourceFormat = Literal[
     "digits", "iris", "mnist", "csv", "jsonl", "parquet", "npz", "images", "libsvm", "text"

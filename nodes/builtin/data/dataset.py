@@ -20,8 +20,7 @@ from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import Features, IdBatch, Labels
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import Schema
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import pluralize
+from paramserver.base import Floats, pluralize
 
 PIXEL_SCALE = 1.0 / 255.0
 MAX_CACHED_EPOCH_ORDERS = 3

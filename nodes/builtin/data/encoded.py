@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 
 Rows = slice | npt.NDArray[np.integer]
 """A selection of rows: a slice, or non-negative row indices."""

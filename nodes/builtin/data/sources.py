@@ -39,9 +39,9 @@ from nodes.builtin.data.remote.mirror import Mirror, local_path, local_sources
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.source import TextSource
 from nodes.errors import DataError
-from nodes.run.locations import ARRAYS_FILE, FRAME_FILES
-from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.config.sections import expand_path
+from nodes.run import ARRAYS_FILE, FRAME_FILES
+from paramserver.checkpoint import ObjectUrl
+from paramserver.config import expand_path
 
 
 def open_source(data: Any, kind: str) -> Source:

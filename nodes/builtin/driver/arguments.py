@@ -23,12 +23,9 @@ from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.errors import DataError
-from nodes.run.locations import ARRAYS_FILE, SAVED_DATA_FILES
-from nodes.run.options import PEER_KEYS, expand_ranges
-from nodes.run.resume import without_counts
-from paramserver.base.wording import did_you_mean
-from paramserver.config.fields import list_keys, section_at
-from paramserver.config.layers import COMMAND_LINE
+from nodes.run import ARRAYS_FILE, PEER_KEYS, SAVED_DATA_FILES, expand_ranges, without_counts
+from paramserver.base import did_you_mean
+from paramserver.config import COMMAND_LINE, list_keys, section_at
 from paramserver.errors import ConfigurationError, UserError
 
 RecipeSource = str | Path | Mapping[str, object] | Recipe

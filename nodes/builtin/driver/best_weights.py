@@ -11,14 +11,12 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import MODEL_FILE, map_rows
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import echo
-from paramserver.checkpoint.rows import MappedRows, add_rows, dense_part
-from paramserver.config.spec.rows import Ids
+from paramserver.base import Floats, echo
+from paramserver.checkpoint import MappedRows, add_rows, dense_part
+from paramserver.config import Ids
 from paramserver.errors import ParamserverError
-from paramserver.scheduler.work.evaluation import EVAL_RANGE_SIZE
-from paramserver.training.driver.best_model import BEST_FILE, read_validation
-from paramserver.training.result import Result
+from paramserver.scheduler import EVAL_RANGE_SIZE
+from paramserver.training import BEST_FILE, Result, read_validation
 from paramserver_kernels.factory import open_engine
 
 

@@ -20,17 +20,22 @@ from nodes.builtin.inference.metrics_text import format_warnings
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.recipe.config import Recipe
-from nodes.run.locations import parse_path
-from nodes.run.options import check_no_counts
-from nodes.run.remote_output import open_run
-from nodes.run.session import STOPPED_EARLY, record_outcome
-from nodes.run.session_thread import Callback, SessionRun, reraise_signal, run_in_thread
-from paramserver.base.wording import echo, pluralize
-from paramserver.client.run_config import cluster_flags
+from nodes.run import (
+    STOPPED_EARLY,
+    Callback,
+    SessionRun,
+    check_no_counts,
+    open_run,
+    parse_path,
+    record_outcome,
+    reraise_signal,
+    run_in_thread,
+)
+from paramserver.base import echo, pluralize
+from paramserver.client import cluster_flags
 from paramserver.errors import NotReady, UserError
-from paramserver.monitor.events.progress_lines import ProgressMode, open_progress
-from paramserver.training.driver.plan import new_run_name
-from paramserver.training.result import Result
+from paramserver.monitor import ProgressMode, open_progress
+from paramserver.training import Result, new_run_name
 
 
 class TrainResult(Result):

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from nodes.builtin.inference.metrics_text import describe_baseline, main_metrics, summary_metrics
-from paramserver.base.wording import pluralize, redirect_echo, suppress_echo
+from paramserver.base import pluralize, redirect_echo, suppress_echo
 from paramserver.errors import NotReady
-from paramserver.training.result import Result
+from paramserver.training import Result
 from paramserver_kernels.errors import KernelError
 
 WIDTH, HEIGHT = 480, 140

@@ -20,18 +20,17 @@ from nodes.builtin.recipe.loading import (
     check_momentum_is_used,
     with_absolute_paths,
 )
-from nodes.run.locations import SAVED_DATA_FILES
-from nodes.run.resume import load_resume, restore_settings, stored_settings
-from paramserver.checkpoint.runs.files import (
+from nodes.run import SAVED_DATA_FILES, load_resume, restore_settings, stored_settings
+from paramserver.checkpoint import (
     MANIFEST,
     MODEL_FILE,
     MODEL_INFO_FILE,
     Checkpoint,
+    ObjectUrl,
+    parse_location,
 )
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.errors import BadCheckpoint, ConfigurationError
-from paramserver.training.driver.directory import owning_directory
-from paramserver.training.driver.plan import Plan
+from paramserver.training import Plan, owning_directory
 
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),

@@ -15,13 +15,10 @@ from nodes.builtin.models.forward import HostForward
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.builtin.recipe.config import TrainConfig
 from nodes.errors import DataError
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import pluralize
-from paramserver.config.spec.rates import CosineDecay
-from paramserver.config.spec.rows import Ids
-from paramserver.scheduler.run_document import RunDocument, epoch_ends
-from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
-from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader
+from paramserver.base import Floats, pluralize
+from paramserver.config import CosineDecay, Ids
+from paramserver.scheduler import RunDocument, epoch_ends, exploded, exploded_since_pretraining
+from paramserver.training import MAX_PROBED_PARAMETERS, RowReader
 
 SAMPLE_ROWS = 64
 """Number of training rows on which `sample_loss` is measured."""

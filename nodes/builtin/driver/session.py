@@ -17,31 +17,29 @@ from nodes.builtin.models.warm_start import matching_rows, warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
-from nodes.run.advice import check_rounds
-from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from nodes.run.peers import (
+from nodes.run import (
+    RECIPE_FILE,
+    RECIPE_HEADER,
+    Session,
+    TrackingConfig,
     check_reserved_gpus,
+    check_rounds,
+    describe_changes,
     plan_peers,
     with_peer_per_gpu,
 )
-from nodes.run.resume import describe_changes
-from nodes.run.session import Session
-from nodes.run.settings import TrackingConfig
-from paramserver.base.files import write_atomic
-from paramserver.base.loop import run_loop
-from paramserver.base.wording import echo, pluralize
-from paramserver.checkpoint.runs.files import Checkpoint
+from paramserver.base import echo, pluralize, run_loop, write_atomic
+from paramserver.checkpoint import Checkpoint
 from paramserver.errors import (
     ConfigurationError,
     ParamserverError,
     UserError,
 )
-from paramserver.training.driver.plan import Plan
-from paramserver.training.events import EventStream
+from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device
 
 if TYPE_CHECKING:
-    from paramserver.monitor.events.run_page import RunPage
+    from paramserver.monitor import RunPage
 
 
 def _publish(dataset: Dataset, location: str | None) -> None:
@@ -207,8 +205,7 @@ class TrainingSession(Session[RecipeTask]):
             standing_by,
             submitted_checkpoint,
         )
-        from nodes.run.joined import existing_cluster
-        from nodes.run.launched import LaunchedPeers, new_cluster
+        from nodes.run import LaunchedPeers, existing_cluster, new_cluster
 
         recipe, launch = plan.task.recipe, self._launched
         if launch is not None:

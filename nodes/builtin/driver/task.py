@@ -20,20 +20,24 @@ from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.errors import DataError, ModelError
-from nodes.run.options import resume_options
-from paramserver.base.arrays import Floats
-from paramserver.checkpoint.runs.files import Checkpoint
-from paramserver.config.sections import MAX_MICROBATCHES
-from paramserver.config.spec.run import EarlyStoppingSpec, RunSpec
-from paramserver.config.spec.slicing import MIN_SLICE_BYTES
-from paramserver.config.spec.table import Combine, Optimizer, parse_table_spec
+from nodes.run import resume_options
+from paramserver.base import Floats
+from paramserver.checkpoint import Checkpoint
+from paramserver.config import (
+    MAX_MICROBATCHES,
+    MIN_SLICE_BYTES,
+    Combine,
+    EarlyStoppingSpec,
+    Optimizer,
+    RunSpec,
+    parse_table_spec,
+)
 from paramserver.errors import BadCheckpoint, ConfigurationError
-from paramserver.scheduler.state.early_stopping import exploded
-from paramserver.training.driver.plan import Plan
-from paramserver.training.task import MAX_PROBED_PARAMETERS, RowReader, RunSolver
+from paramserver.scheduler import exploded
+from paramserver.training import MAX_PROBED_PARAMETERS, Plan, RowReader, RunSolver
 
 if TYPE_CHECKING:
-    from paramserver.training.context import PeerContext
+    from paramserver.training import PeerContext
 
 LISTS = ("classes", "confusion", "targets")
 MAX_LIST_ROWS = 200

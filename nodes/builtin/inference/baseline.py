@@ -8,7 +8,7 @@ from typing import Any
 
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.schema import Schema
-from paramserver.base.wording import pluralize
+from paramserver.base import pluralize
 
 MIN_LOSS_REDUCTION = 0.02
 """A model must remove this fraction of the baseline's loss to count as better."""

@@ -22,15 +22,13 @@ from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.errors import DataError
-from nodes.run.locations import ARRAYS_FILE, SAVED_DATA_FILES
-from paramserver.base.files import open_file
-from paramserver.base.wording import echo, pluralize
-from paramserver.checkpoint.storage.bucket import Bucket
-from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.config.documents import MAX_DOCUMENT_BYTES
+from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
+from paramserver.base import echo, open_file, pluralize
+from paramserver.checkpoint import Bucket, ObjectUrl
+from paramserver.config import MAX_DOCUMENT_BYTES
 from paramserver.errors import UserError
-from paramserver.monitor.events.progress_lines import with_row_progress
-from paramserver.training.result import RESULT_FILE
+from paramserver.monitor import with_row_progress
+from paramserver.training import RESULT_FILE
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_engine
 
@@ -189,7 +187,7 @@ def _in_run_directory(data: Path | None, model: Path) -> bool:
 
 def _data_paths(model: Path) -> dict[str, object]:
     """Return the data paths of a model's run, from the result or manifest next to the model."""
-    from paramserver.checkpoint.runs.files import MANIFEST  # slow to import
+    from paramserver.checkpoint import MANIFEST  # slow to import
 
     for name, keys in ((RESULT_FILE, ("settings",)), (MANIFEST, ("spec", "recipe"))):
         try:
@@ -228,8 +226,10 @@ def _open_beside(model: Path, name: str) -> Iterator[IO[bytes]]:
 
 def _uploaded_data(model: Path, data: str) -> str | None:
     """Return the URL of in-memory data that was uploaded with a model's run, if ``data`` is such."""
-    from paramserver.checkpoint.runs.remote.index import read_index  # slow to import
-    from paramserver.checkpoint.runs.remote.parts import run_url
+    from paramserver.checkpoint import (
+        read_index,  # slow to import
+        run_url,
+    )
 
     if not isinstance(model, ObjectUrl) or (name := Path(data).name) not in SAVED_DATA_FILES:
         return None

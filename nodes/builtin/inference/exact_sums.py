@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 FRACTION_BITS = 1126
 """An exact sum is an integer multiple of 2**-FRACTION_BITS, which can represent any float64."""

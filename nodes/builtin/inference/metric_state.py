@@ -18,7 +18,7 @@ from safetensors.numpy import load, save
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.inference.exact_sums import exact_sum, exact_sum_of_squares
 from nodes.errors import DataError
-from paramserver.base.arrays import Doubles, Floats
+from paramserver.base import Doubles, Floats
 
 TOP_K = 5
 """The k of top-k accuracy."""

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.inference.exact_sums import FRACTION_BITS, mean
 from nodes.builtin.inference.metric_state import TOP_K, MetricState
-from paramserver.base.arrays import Doubles, Floats
+from paramserver.base import Doubles, Floats
 
 MAX_CONFUSION_CLASSES = 1000
 """The largest number of classes for which a confusion matrix is computed."""

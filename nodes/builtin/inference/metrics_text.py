@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from paramserver.training.result import Result
+from paramserver.training import Result
 
 MAX_LISTED = 20
 """Maximum number of classes or targets listed, and of classes in a printed confusion matrix."""

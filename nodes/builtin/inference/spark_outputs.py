@@ -13,7 +13,7 @@ from nodes.builtin.data.readers.tabular.spark import convert_batch
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.errors import DataError, ModelError
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 MAX_EXACT_DOUBLE = 1 << 53
 

@@ -24,13 +24,15 @@ from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_mod
 from nodes.builtin.models.forward import Forward, HostForward
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
-from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.wording import pluralize
-from paramserver.checkpoint.rows import MappedRows, add_rows
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
-from paramserver.checkpoint.tensors import write_safetensors
-from paramserver.config.error_messages import format_first_error
-from paramserver.config.sections import expand_path
+from paramserver.base import Doubles, Floats, pluralize
+from paramserver.checkpoint import (
+    MappedRows,
+    ObjectUrl,
+    add_rows,
+    parse_location,
+    write_safetensors,
+)
+from paramserver.config import expand_path, format_first_error
 from paramserver.errors import BadCheckpoint, UserError
 
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path

@@ -12,11 +12,9 @@ from nodes.builtin.interop.keras.container import read_isolated
 from nodes.builtin.interop.keras.importer import from_keras
 from nodes.builtin.models.file import MODEL_FILE, write_model
 from nodes.errors import ModelError
-from nodes.run.locations import RECIPE_FILE, parse_path, sanitize_name
-from paramserver.base.extras import import_optional
-from paramserver.base.files import write_atomic
-from paramserver.base.wording import echo, escape_controls
-from paramserver.config.documents import to_toml
+from nodes.run import RECIPE_FILE, parse_path, sanitize_name
+from paramserver.base import echo, escape_controls, import_optional, write_atomic
+from paramserver.config import to_toml
 from paramserver.errors import NotReady, UserError
 
 

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import LayerConfig, LayerType
 from nodes.errors import ModelError
-from paramserver.config.error_messages import format_first_error
+from paramserver.config import format_first_error
 
 
 class Layer(LayerConfig):

@@ -16,7 +16,7 @@ from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lst
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.errors import ModelError
-from paramserver.base.wording import pluralize
+from paramserver.base import pluralize
 
 
 def check_outputs(

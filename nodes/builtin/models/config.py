@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, Strict, model_serializer, model_validator
 
 from nodes.builtin.models.layer_config import SPARSE_TYPES, LayerConfig, Name, ShapeConfig
-from paramserver.config.sections import FilePath, Section, field_error
+from paramserver.config import FilePath, Section, field_error
 
 Loss = Literal[
     "cross_entropy", "mean_squared_error", "mean_absolute_error", "binary_cross_entropy", "hinge"

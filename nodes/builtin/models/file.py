@@ -69,11 +69,15 @@ from nodes.builtin.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
-from paramserver.base.arrays import Floats
-from paramserver.base.files import regular_file_size
-from paramserver.checkpoint.rows import ROWS_PREFIX, MappedRows
-from paramserver.checkpoint.tensors import MappedTensors, read_json_metadata, write_safetensors
-from paramserver.config.sections import PositiveInt, Section, field_error
+from paramserver.base import Floats, regular_file_size
+from paramserver.checkpoint import (
+    ROWS_PREFIX,
+    MappedRows,
+    MappedTensors,
+    read_json_metadata,
+    write_safetensors,
+)
+from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
 FORMAT = "paramserver-model/11"

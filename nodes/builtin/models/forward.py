@@ -14,7 +14,7 @@ from nodes.builtin.models.execution import Activations, Parameters, plan_activat
 from nodes.builtin.models.model import Model
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.errors import ModelError
-from paramserver.base.arrays import Doubles, Floats
+from paramserver.base import Doubles, Floats
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.reference.float64 import Float64Engine

@@ -9,8 +9,8 @@ import numpy.typing as npt
 
 from nodes.builtin.models.config import Init
 from nodes.builtin.models.layers.interface import Weight
-from nodes.run.sampling import WEIGHTS_STREAM, random_words
-from paramserver.base.arrays import Doubles, Floats
+from nodes.run import WEIGHTS_STREAM, random_words
+from paramserver.base import Doubles, Floats
 
 _BOUND_NUMERATOR = {"glorot": 6.0, "he": 6.0, "lecun": 3.0}
 """The numerator in each uniform initializer's bound, which is sqrt(numerator / fan)."""

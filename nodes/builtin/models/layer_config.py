@@ -15,9 +15,7 @@ from pydantic import (
     model_validator,
 )
 
-from paramserver.config.error_messages import format_first_error
-from paramserver.config.sections import Section, field_error
-from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
+from paramserver.config import RowsSpec, Section, SparseOptimizer, field_error, format_first_error
 from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.window import Pair, Window
 

@@ -30,8 +30,8 @@ from nodes.builtin.models.layers.interface import BaseLayer, Shape, Weight
 from nodes.builtin.models.layers.merging import Slice
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.rows import RowsSpec
+from paramserver.base import Floats
+from paramserver.config import RowsSpec
 from paramserver_kernels.engine.arrays import Array
 
 MAX_ACTIVATION_ELEMENTS = 1 << 25

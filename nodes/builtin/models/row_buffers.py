@@ -10,7 +10,7 @@ import numpy as np
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.models.layers.interface import RowArrays
 from nodes.builtin.models.model import Model
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.sparse import Bags
 

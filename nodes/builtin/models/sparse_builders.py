@@ -8,7 +8,7 @@ from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.merging import ElementwiseMerge
 from nodes.builtin.models.layers.sparse import Interactions, SparseBag, SparseEmbedding
 from nodes.builtin.models.layers.wrappers import WithoutWeights
-from paramserver.config.spec.rows import MAX_DIM, MAX_SPARSE_TABLES, RowsSpec, SparseOptimizer
+from paramserver.config import MAX_DIM, MAX_SPARSE_TABLES, RowsSpec, SparseOptimizer
 from paramserver_kernels.ops.sparse import BagSpec
 
 DEFAULT_RANK = 8

@@ -21,9 +21,8 @@ from nodes.builtin.models.layers.sparse import SparseEmbedding
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
-from paramserver.base.files import regular_file_size
-from paramserver.checkpoint.rows import MappedRows
+from paramserver.base import Floats, regular_file_size
+from paramserver.checkpoint import MappedRows
 from paramserver.errors import BadCheckpoint
 
 MAX_LISTED_NAMES = 6

@@ -8,12 +8,17 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from nodes.builtin.planning.variants import Settings, Variant, Variants
-from paramserver.config.sections import MAX_MICROBATCHES
-from paramserver.config.spec.run import RunSpec
-from paramserver.monitor.planning.local_steps import ENOUGH_ROUNDS, LOCAL_STEPS, allowed_local_steps
-from paramserver.monitor.planning.throughput import Prediction, predict
-from paramserver.monitor.planning.timings import Link, Timings
-from paramserver.monitor.planning.traffic import Cluster
+from paramserver.config import MAX_MICROBATCHES, RunSpec
+from paramserver.monitor import (
+    ENOUGH_ROUNDS,
+    LOCAL_STEPS,
+    Cluster,
+    Link,
+    Prediction,
+    Timings,
+    allowed_local_steps,
+    predict,
+)
 
 MIN_GAIN = 1.2
 """The speedup that justifies a less exact mode, or a cluster instead of one machine.

@@ -15,15 +15,11 @@ import numpy as np
 
 from nodes.builtin.planning.variants import Variants
 from nodes.builtin.worker.backend import RecipeBackend
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
-from paramserver.base.wording import echo
-from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
-from paramserver.config.spec.table import TableSpec, optimizer_spec
-from paramserver.monitor.planning.timings import CodecTimings, Timings
-from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
-from paramserver.training.task import Compute, LocalCompute, LocalSteps, MicrobatchInfo
-from paramserver.training.worker.diloco import CALL_SECONDS
+from paramserver.base import Floats, Span, aligned, echo
+from paramserver.config import MAX_STEPS_PER_CALL, RunSpec, TableSpec, optimizer_spec
+from paramserver.monitor import CodecTimings, Timings
+from paramserver.shard import ErrorFeedback, SliceCodec
+from paramserver.training import CALL_SECONDS, Compute, LocalCompute, LocalSteps, MicrobatchInfo
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_optimizer_device

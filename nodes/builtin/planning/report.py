@@ -10,10 +10,9 @@ from typing import Any
 
 from nodes.builtin.planning.choice import MIN_GAIN, Option, Plan, Planner
 from nodes.builtin.planning.units import format_bandwidth, format_seconds
-from paramserver.base.wording import format_bytes, format_columns, pluralize
-from paramserver.config.layers import to_options
-from paramserver.monitor.planning.local_steps import ENOUGH_ROUNDS
-from paramserver.monitor.planning.throughput import Prediction
+from paramserver.base import format_bytes, format_columns, pluralize
+from paramserver.config import to_options
+from paramserver.monitor import ENOUGH_ROUNDS, Prediction
 
 VERSION = 1
 """The version of the JSON document."""

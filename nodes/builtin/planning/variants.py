@@ -9,11 +9,9 @@ from typing import NamedTuple, get_args
 from nodes.builtin.data import Dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
-from paramserver.config.loading import load
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.spec.table import CodecName
+from paramserver.config import CodecName, RunSpec, load
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.monitor.planning.throughput import is_predictable
+from paramserver.monitor import is_predictable
 
 Settings = Mapping[str, str | int]
 """Values of recipe keys, as for ``--set``."""

@@ -28,7 +28,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.dense_defaults import PATIENCE, DataSize, default_model, default_training
 from nodes.builtin.recipe.image_defaults import image_recipe, infer_directory_recipe
 from nodes.errors import DataError, EmptySplit, ModelError
-from paramserver.base.wording import echo, mute_notes, pluralize, suppress_echo
+from paramserver.base import echo, mute_notes, pluralize, suppress_echo
 
 MAX_INTEGER_CLASSES = 20
 """An integer label with more distinct values than this is treated as a regression target."""

@@ -17,29 +17,22 @@ from nodes.builtin.data.config import PATH_KEYS, TABULAR_FORMATS, DataConfig
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
-from nodes.run.settings import (
-    RunSettings,
-    RunTrainConfig,
-)
-from paramserver.base.identity import Consistency
-from paramserver.config.sections import (
+from nodes.run import RunSettings, RunTrainConfig
+from paramserver.base import Consistency
+from paramserver.config import (
+    MAX_EPOCHS,
+    MAX_LOCAL_STEPS,
+    MAX_SLICES,
+    Hyperparameters,
+    Limit,
+    MetricName,
+    Mode,
+    Optimizer,
     PositiveInt,
     Seconds,
     Section,
-    field_error,
-)
-from paramserver.config.spec.run import (
-    MAX_EPOCHS,
-    MAX_LOCAL_STEPS,
-    MetricName,
-    Mode,
     check_metric_mode,
-)
-from paramserver.config.spec.slicing import MAX_SLICES
-from paramserver.config.spec.table import (
-    Hyperparameters,
-    Limit,
-    Optimizer,
+    field_error,
 )
 from paramserver_kernels.optimizer import OptimizerName
 

@@ -14,7 +14,7 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.images.folders import list_media
 from nodes.builtin.models.file import read_model
 from nodes.errors import ModelError
-from paramserver.base.wording import echo, suppress_echo
+from paramserver.base import echo, suppress_echo
 
 FILTERS = (16, 32, 64)
 """The filters of successive convolutions; any further ones have as many as the last."""

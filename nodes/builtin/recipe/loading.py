@@ -23,15 +23,25 @@ from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import read_recipe
 from nodes.builtin.recipe.config import Recipe
-from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER, parse_path, sanitize_name
-from nodes.run.settings import check_protected_keys, make_absolute
-from paramserver.base.files import open_file
-from paramserver.base.wording import did_you_mean
-from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.config.documents import parse_document, read_document, to_toml
-from paramserver.config.layers import DEFAULT
-from paramserver.config.loading import LoadedConfig, load
-from paramserver.config.spec.table import MOMENTUM_OPTIMIZERS
+from nodes.run import (
+    RECIPE_FILE,
+    RECIPE_HEADER,
+    check_protected_keys,
+    make_absolute,
+    parse_path,
+    sanitize_name,
+)
+from paramserver.base import did_you_mean, open_file
+from paramserver.checkpoint import ObjectUrl
+from paramserver.config import (
+    DEFAULT,
+    MOMENTUM_OPTIMIZERS,
+    LoadedConfig,
+    load,
+    parse_document,
+    read_document,
+    to_toml,
+)
 from paramserver.errors import ConfigurationError
 
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}

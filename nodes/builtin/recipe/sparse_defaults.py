@@ -22,7 +22,7 @@ from nodes.builtin.recipe.dense_defaults import (
     default_training,
     round_setting,
 )
-from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES
+from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES
 
 BATCH_RANGE, LARGE_BATCH = (32, 1024), 4096
 MAX_EPOCHS = 15

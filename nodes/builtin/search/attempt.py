@@ -16,18 +16,14 @@ from nodes.builtin.data import Dataset
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.records import Trial, is_compared
-from nodes.run.session import record_outcome
-from nodes.run.session_thread import SessionRun
-from paramserver.base.wording import redirect_echo
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, load_latest
+from nodes.run import SessionRun, record_outcome
+from paramserver.base import redirect_echo
+from paramserver.checkpoint import CHECKPOINTS_DIR, load_latest
 from paramserver.errors import BadCheckpoint, ParamserverError, TryAgain, UserError
-from paramserver.monitor.events.progress import ProgressDisplay
-from paramserver.peer.launch.children import partition_cores
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.driver.best_model import BEST_FILE, read_validation
-from paramserver.training.driver.plan import new_run_name
-from paramserver.training.events import Event
-from paramserver.training.result import Result
+from paramserver.monitor import ProgressDisplay
+from paramserver.peer import partition_cores
+from paramserver.scheduler import RunDocument
+from paramserver.training import BEST_FILE, Event, Result, new_run_name, read_validation
 
 TRIALS_DIR = "trials"
 

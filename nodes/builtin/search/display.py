@@ -11,8 +11,8 @@ from nodes.builtin.search.attempt import Attempt
 from nodes.builtin.search.records import Trial, ranked
 from nodes.builtin.search.report import format_score
 from nodes.builtin.search.space import format_point
-from paramserver.base.wording import draw_status, echo, pluralize, redirect_echo
-from paramserver.monitor.events.progress import in_foreground
+from paramserver.base import draw_status, echo, pluralize, redirect_echo
+from paramserver.monitor import in_foreground
 
 STATUS_INTERVAL = 30.0
 """Seconds between status lines where they cannot be redrawn."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from nodes.builtin.search.records import Settings, Trial
-from paramserver.base.files import open_file
+from paramserver.base import open_file
 from paramserver.errors import NotReady, UserError
 
 JOURNAL_FILE = "search.jsonl"

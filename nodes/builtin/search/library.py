@@ -19,7 +19,7 @@ from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.search.report import SearchResult
 from nodes.builtin.search.session import SearchSession
 from nodes.builtin.search.space import parse_space
-from nodes.run.session_thread import reraise_signal
+from nodes.run import reraise_signal
 from paramserver.errors import UserError
 
 CALLER = "paramserver.search"

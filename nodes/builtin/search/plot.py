@@ -9,7 +9,7 @@ from typing import Any
 
 from nodes.builtin.search.records import Trial
 from nodes.builtin.search.space import Dimension, Range, Space, format_value
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 
 PANEL_INCHES = (4.6, 3.4)
 MAX_COLUMNS = 3

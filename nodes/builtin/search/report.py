@@ -11,8 +11,7 @@ from typing import Any
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.search.records import Trial
 from nodes.builtin.search.space import format_value
-from paramserver.base.json_documents import encode_json
-from paramserver.base.wording import format_columns
+from paramserver.base import encode_json, format_columns
 from paramserver.errors import NotReady
 
 MAX_TABLE_ROWS = 30

@@ -20,9 +20,9 @@ from nodes.builtin.search.records import Settings, Trial, ranked
 from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import TrialRecipes
 from nodes.errors import InvalidPoint
-from nodes.run.session_thread import handle_signals
-from paramserver.base.wording import draw_status, echo
-from paramserver.cli.signals import Interrupted
+from nodes.run import handle_signals
+from paramserver.base import draw_status, echo
+from paramserver.cli import Interrupted
 from paramserver.errors import NotReady, ParamserverError, UserError
 
 MAX_ATTEMPTS = 3

@@ -25,20 +25,13 @@ from nodes.builtin.search.variants import (
     resumed_recipe,
     with_validation,
 )
-from nodes.run.locations import parse_path
-from nodes.run.options import count_options, resume_options
-from nodes.run.peers import with_peer_per_gpu
-from paramserver.base.extras import import_optional
-from paramserver.base.files import write_atomic
-from paramserver.base.wording import echo, pluralize
-from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.cli.signals import Interrupted
-from paramserver.config.documents import to_toml
+from nodes.run import count_options, parse_path, resume_options, with_peer_per_gpu
+from paramserver.base import echo, import_optional, pluralize, write_atomic
+from paramserver.checkpoint import ObjectUrl
+from paramserver.cli import Interrupted
+from paramserver.config import to_toml
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.training.driver.best_model import BEST_FILE, link
-from paramserver.training.driver.directory import RUNS, RunDirectory
-from paramserver.training.driver.plan import new_run_name
-from paramserver.training.result import RESULT_FILE
+from paramserver.training import BEST_FILE, RESULT_FILE, RUNS, RunDirectory, link, new_run_name
 from paramserver_kernels.errors import KernelError
 
 BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE = "best.toml", "trials.csv", "search.png"

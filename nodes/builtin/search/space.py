@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nodes.builtin.recipe.config import Recipe
-from paramserver.config.documents import split_key, toml_value
-from paramserver.config.fields import annotation_at, parse_text
+from paramserver.config import annotation_at, parse_text, split_key, toml_value
 from paramserver.errors import UserError
 
 SIGNIFICANT_DIGITS = 4

@@ -14,7 +14,7 @@ from typing import Any
 
 from nodes.builtin.search.records import Settings, Trial
 from nodes.builtin.search.space import Dimension, Point, Range, count_points, grid_point
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 
 RANDOM_TRIALS = 10
 """TPE samples at random until this many trials have ended, or a third of all trials if fewer."""

@@ -15,11 +15,9 @@ from nodes.builtin.recipe.config import OPERATIONAL_SECTIONS, Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.space import Point, format_point
 from nodes.errors import InvalidPoint
-from nodes.run.resume import flatten, restorable_keys
-from paramserver.base.wording import echo, mute_notes
-from paramserver.config.layers import COMMAND_LINE
-from paramserver.config.spec.rates import CosineDecay
-from paramserver.config.spec.run import EarlyStoppingSpec
+from nodes.run import flatten, restorable_keys
+from paramserver.base import echo, mute_notes
+from paramserver.config import COMMAND_LINE, CosineDecay, EarlyStoppingSpec
 from paramserver.errors import ConfigurationError, UserError
 
 DEFAULT_VALIDATION = 0.2

@@ -14,12 +14,15 @@ from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.options import GradientClip, LocalTraining
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
-from paramserver.config.sections import DeviceConfig
-from paramserver.config.spec.run import MAX_STEPS_PER_CALL, RunSpec
-from paramserver.config.spec.table import optimizer_spec
-from paramserver.config.untrusted import parse_strict
+from paramserver.config import (
+    MAX_STEPS_PER_CALL,
+    DeviceConfig,
+    RunSpec,
+    optimizer_spec,
+    parse_strict,
+)
 from paramserver.errors import ConfigurationError
-from paramserver.training.task import BlobFetcher, Compute, ReportActivity
+from paramserver.training import BlobFetcher, Compute, ReportActivity
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine

@@ -9,8 +9,7 @@ import numpy as np
 
 from nodes.builtin.data import Dataset
 from nodes.builtin.data.error_messages import join_first
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import did_you_mean
+from paramserver.base import Floats, did_you_mean
 from paramserver.errors import ConfigurationError
 
 

@@ -22,16 +22,9 @@ from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.learner import Learner
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
-from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
-from paramserver.scheduler.work.evaluation import Split
-from paramserver.training.task import (
-    FULL_BATCH,
-    LocalSteps,
-    MicrobatchInfo,
-    RowGradient,
-    StepResult,
-)
+from paramserver.base import Floats, Span
+from paramserver.scheduler import Split
+from paramserver.training import FULL_BATCH, LocalSteps, MicrobatchInfo, RowGradient, StepResult
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.interface import Engine
 

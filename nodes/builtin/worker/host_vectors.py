@@ -9,7 +9,7 @@ import numpy as np
 from nodes.builtin.models import Model
 from nodes.builtin.models.execution import Parameters
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver_kernels.engine.arrays import Array, MappedArray
 from paramserver_kernels.engine.interface import Engine
 

@@ -27,8 +27,8 @@ from nodes.builtin.worker.options import (
 )
 from nodes.builtin.worker.targets import Targets
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
-from paramserver.training.task import RowGradient, StepResult
+from paramserver.base import Floats
+from paramserver.training import RowGradient, StepResult
 from paramserver_kernels.engine.arrays import Array, StagingArray
 from paramserver_kernels.engine.interface import Engine, Replay
 from paramserver_kernels.engine.magnitude import is_finite

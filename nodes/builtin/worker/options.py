@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver.config.spec.run import Mode
-from paramserver.training.task import FULL_BATCH, MicrobatchInfo
+from paramserver.config import Mode
+from paramserver.training import FULL_BATCH, MicrobatchInfo
 from paramserver_kernels.optimizer import OptimizerSpec
 
 

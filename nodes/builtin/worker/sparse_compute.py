@@ -11,11 +11,10 @@ from typing import Literal, NamedTuple
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.compute import Examples, ModelCompute
-from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
-from paramserver.config.spec.rows import Ids
-from paramserver.scheduler.work.evaluation import Split
-from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowReader
+from paramserver.base import Floats, Span
+from paramserver.config import Ids
+from paramserver.scheduler import Split
+from paramserver.training import FULL_BATCH, MicrobatchInfo, RowReader
 
 _Range = tuple[Split | Literal["train"], int, int, int]
 """A range of examples, given as (split, epoch, start position, stop position)."""

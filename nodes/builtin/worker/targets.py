@@ -11,7 +11,7 @@ import numpy.typing as npt
 from nodes.builtin.models import Model
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, Loss
 from nodes.builtin.models.execution import Activations
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import losses

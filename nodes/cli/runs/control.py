@@ -11,18 +11,20 @@ from typing import Annotated, Literal
 import typer
 
 from nodes.cli.runs.selection import Found, Run, call, find, look_up, resolve_run
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.wording import echo
-from paramserver.cli.console import print_result
-from paramserver.cli.operate import ClusterTarget, connect_operator, operate
-from paramserver.cli.options import ClusterOptions, Json
-from paramserver.client.operator import Operator
-from paramserver.cluster.coordination.records import Records
-from paramserver.cluster.map import read_map
-from paramserver.config.spec.rates import MAX_RATE
+from paramserver.base import POLL_INTERVAL, echo
+from paramserver.cli import (
+    ClusterOptions,
+    ClusterTarget,
+    Json,
+    connect_operator,
+    print_result,
+    run_operator,
+)
+from paramserver.client import Operator
+from paramserver.cluster import Records, read_map
+from paramserver.config import MAX_RATE
 from paramserver.errors import BadVersion, InvalidDocument, TryAgain, UserError
-from paramserver.training.detached.client import StoredRuns
-from paramserver.training.driver.ownership import discard
+from paramserver.training import StoredRuns, discard
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
 Outcome = tuple[Literal["ended", "discarded", "dequeued", "stopping"], str]
@@ -38,7 +40,7 @@ def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) ->
     """
     name, _, target = resolve_run(run, cluster, training=True)
     echo(f"run {name}")
-    directory = operate(target, lambda operator: operator.checkpoint(echo))
+    directory = run_operator(target, lambda operator: operator.checkpoint(echo))
     print_result({"run": name, "checkpoint": directory}, [directory], json_=json_)
 
 
@@ -72,7 +74,7 @@ def set_value(
             return await operator.set_learning_rate(value)
         return None
 
-    step = operate(target, change)
+    step = run_operator(target, change)
     start = "the next step or assignment" if step is None else f"step {step}"
     echo(
         f"run {name}: {key} = {text}{'' if isinstance(value, bool) else f' starting with {start}'}"

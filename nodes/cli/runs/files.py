@@ -13,37 +13,19 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin.driver.detached.downloading import (
-    belongs_to,
-    check_directory,
-    download_run,
-    read_result,
-)
-from nodes.builtin.recipe.config import Recipe
+from nodes.builtin import Recipe, belongs_to, check_directory, download_run, read_result
 from nodes.cli import options
 from nodes.cli.runs.selection import RUN_HELP, Run, call, find, parse_run, resolve_run, stored_row
 from nodes.cli.train import Foreground, foreground
-from nodes.run.remote_output import upload_run
-from nodes.run.settings import CheckpointConfig
-from paramserver.base.identity import new_identity
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.wording import echo, escape_controls
-from paramserver.cli.console import confirm_deletion, print_result
-from paramserver.cli.operate import ClusterTarget
-from paramserver.cli.options import ClusterOptions, Json
-from paramserver.config.sections import PeerConfig
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.untrusted import parse_strict
+from nodes.run import CheckpointConfig, upload_run
+from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity
+from paramserver.cli import ClusterOptions, ClusterTarget, Json, confirm_deletion, print_result
+from paramserver.config import PeerConfig, RunSpec, parse_strict
 from paramserver.errors import UserError, error_class
-from paramserver.monitor.events.progress_lines import ProgressMode
-from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.peer import Peer
-from paramserver.training.detached.client import StoredRuns
+from paramserver.monitor import ProgressMode, RunPage
+from paramserver.peer import Peer
+from paramserver.training import LOG_FILE, Result, RunState, StoredRuns, withdraw
 from paramserver.training.detached.messages import Part
-from paramserver.training.detached.stored import RunState
-from paramserver.training.detached.writer import LOG_FILE
-from paramserver.training.driver.ownership import withdraw
-from paramserver.training.result import Result
 
 Directory = Annotated[
     Path | None,
@@ -219,8 +201,7 @@ def _pick_up(
     command: Foreground, result: Result, spec: RunSpec, target: ClusterTarget, directory: Path
 ) -> None:
     """Become the driver of a paused run."""
-    from nodes.builtin.data import Dataset
-    from nodes.builtin.driver.detached.successor import SuccessorSession
+    from nodes.builtin import Dataset, SuccessorSession
     from nodes.errors import DataError
 
     if spec.pause_timeout is None:

@@ -14,23 +14,22 @@ from typing import Annotated, Any, get_args
 import typer
 from pydantic import BaseModel, ConfigDict
 
-from nodes.builtin.search.journal import JOURNAL_FILE
+from nodes.builtin import JOURNAL_FILE
 from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows
-from nodes.run.locations import RECIPE_FILE
-from nodes.run.settings import AUTH_FILE
-from paramserver.base.files import open_file
-from paramserver.base.wording import echo, format_columns, pluralize
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR
-from paramserver.cli.console import print_result
-from paramserver.cli.operate import resolve_cluster
-from paramserver.cli.options import ClusterOptions, Json
-from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
-from paramserver.config.launch import ManagerName
-from paramserver.config.spec.run import SCRIPT_TASK
+from nodes.run import AUTH_FILE, RECIPE_FILE
+from paramserver.base import echo, format_columns, open_file, pluralize
+from paramserver.checkpoint import CHECKPOINTS_DIR
+from paramserver.cli import ClusterOptions, Json, print_result, resolve_cluster
+from paramserver.config import (
+    MAX_DOCUMENT_BYTES,
+    SCRIPT_TASK,
+    Key,
+    ManagerName,
+    leaves,
+    read_document,
+)
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
-from paramserver.training.events import EVENTS_FILE
-from paramserver.training.result import RESULT_FILE
+from paramserver.training import EVENTS_FILE, LOCK_FILE, RESULT_FILE, RUNS, is_locked
 
 RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 """A directory that contains any of these is a run directory."""

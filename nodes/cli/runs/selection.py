@@ -10,22 +10,21 @@ from typing import Annotated, NamedTuple, TypeVar
 
 import typer
 
-from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from paramserver.base.files import open_file
-from paramserver.base.loop import run_loop
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
-from paramserver.cli.operate import ClusterTarget, operate, resolve_cluster
-from paramserver.cli.options import ClusterOptions
-from paramserver.cli.signals import interruptible
-from paramserver.client.operator import Operator
-from paramserver.cluster.coordination.documents import Document
-from paramserver.cluster.coordination.layout import is_name
-from paramserver.config.spec.run import RunSpec
+from nodes.run import RECIPE_FILE, RECIPE_HEADER
+from paramserver.base import open_file, run_loop
+from paramserver.checkpoint import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
+from paramserver.cli import (
+    ClusterOptions,
+    ClusterTarget,
+    interruptible,
+    resolve_cluster,
+    run_operator,
+)
+from paramserver.client import Operator
+from paramserver.cluster import Document, is_name
+from paramserver.config import RunSpec
 from paramserver.errors import UserError
-from paramserver.training.detached.client import StoredRuns, connect_stored_runs
-from paramserver.training.detached.stored import RunState
-from paramserver.training.driver.directory import RUNS
-from paramserver.training.driver.ownership import read_submitted
+from paramserver.training import RUNS, RunState, StoredRuns, connect_stored_runs, read_submitted
 
 T = TypeVar("T")
 
@@ -75,7 +74,7 @@ def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = Fa
         return operator.run
 
     if name is None:
-        name = operate(target, in_progress) if training else _only_run(target)
+        name = run_operator(target, in_progress) if training else _only_run(target)
     return SelectedRun(name, directory or RUNS / name, target._replace(run=name))
 
 

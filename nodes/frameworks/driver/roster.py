@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from nodes.frameworks.description import Description
 from nodes.frameworks.messages import Line, ReportScript, ScriptDirective, ScriptEnd
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError, error_class
-from paramserver.peer.launch.supervisor import Verdict
-from paramserver.scheduler.run_document import RunDocument
+from paramserver.peer import Verdict
+from paramserver.scheduler import RunDocument
 
 MAX_FAILURES = 3
 """The number of consecutive exceptions after which a worker is no longer restarted."""

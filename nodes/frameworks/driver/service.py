@@ -21,17 +21,12 @@ from nodes.frameworks.messages import (
     ReportScript,
     ScriptEnd,
 )
-from paramserver.base.arrays import Floats
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import LEAVE_TIMEOUT, POLL_INTERVAL
-from paramserver.base.waiting import Notifier
-from paramserver.base.wording import echo
-from paramserver.cluster.failure_detector import has_exited
-from paramserver.config.untrusted import parse_strict
+from paramserver.base import LEAVE_TIMEOUT, POLL_INTERVAL, Floats, Notifier, PauseAwareClock, echo
+from paramserver.cluster import has_exited
+from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, NotReady, TryAgain, Unsupported
-from paramserver.peer.launch.supervisor import Supervisor
-from paramserver.peer.peer import Peer
-from paramserver.rpc.requests import Request, Response, byte_view, collect_handlers, handles
+from paramserver.peer import Peer, Supervisor
+from paramserver.rpc import Request, Response, byte_view, collect_handlers, handles
 
 CHECK_INTERVAL = 0.1
 FIRST_NOTICE_AFTER, NOTICE_INTERVAL = 10.0, 30.0

@@ -19,27 +19,27 @@ from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
 from nodes.frameworks.messages import Line, ScriptEnd
 from nodes.frameworks.settings import LISTENER_KEYS, ScriptConfig, stored_script_config
 from nodes.frameworks.task import ScriptTask, description_of
-from nodes.run.advice import check_rounds
-from nodes.run.joined import existing_cluster
-from nodes.run.launched import LaunchedPeers, new_cluster
-from nodes.run.options import join_options, non_default_keys, resume_options
-from nodes.run.peers import plan_peers
-from nodes.run.resume import describe_changes, load_resume
-from nodes.run.session import Session
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.base.wording import echo, pluralize
-from paramserver.checkpoint.runs.files import MANIFEST
-from paramserver.config.address import is_loopback, split_address
-from paramserver.config.layers import to_options
-from paramserver.config.sections import TlsConfig
+from nodes.run import (
+    LaunchedPeers,
+    Session,
+    check_rounds,
+    describe_changes,
+    existing_cluster,
+    join_options,
+    load_resume,
+    new_cluster,
+    non_default_keys,
+    plan_peers,
+    resume_options,
+)
+from paramserver.base import cancel_and_wait, echo, pluralize
+from paramserver.checkpoint import MANIFEST
+from paramserver.config import TlsConfig, is_loopback, split_address, to_options
 from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
-from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.local_runs import LocalRun
-from paramserver.peer.peer import Peer
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.driver.plan import Plan
-from paramserver.training.events import EVENTS_FILE, EventStream
+from paramserver.monitor import RunPage
+from paramserver.peer import BootstrapInfo, LocalRun, Peer
+from paramserver.scheduler import RunDocument
+from paramserver.training import EVENTS_FILE, EventStream, Plan
 
 log = logging.getLogger(__name__)
 

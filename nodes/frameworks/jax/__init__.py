@@ -9,6 +9,6 @@ the loop that does not depend on the framework is in `nodes.frameworks.worker`.
 - `local` runs the script's optimizer for the local steps of DiLoCo.
 """
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 
 jax = import_optional("jax", "paramserver.jax", "jax")

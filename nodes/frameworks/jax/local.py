@@ -9,7 +9,7 @@ import numpy as np
 import xxhash
 
 from nodes.frameworks.jax import jax
-from paramserver.config.spec.table import Optimizer, optimizer_spec
+from paramserver.config import Optimizer, optimizer_spec
 from paramserver.errors import UserError
 from paramserver_kernels.engine.optimizer import Coefficients, coefficients, state_count
 

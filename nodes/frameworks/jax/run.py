@@ -22,10 +22,10 @@ from nodes.frameworks.jax.trees import Tree, view_of
 from nodes.frameworks.worker.loop import ScriptRun
 from nodes.frameworks.worker.repetition import check_same_loss, duplicate
 from nodes.frameworks.worker.sampling import Batch, Sampler, seed_python_and_numpy
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import Optimizer
+from paramserver.base import Floats
+from paramserver.config import Optimizer
 from paramserver.errors import UserError
-from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training import MicrobatchInfo, StepResult
 
 
 def prepare(

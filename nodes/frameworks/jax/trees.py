@@ -10,8 +10,8 @@ import numpy as np
 
 from nodes.frameworks.description import Role, Slot, TensorInfo, overlapping
 from nodes.frameworks.jax import jax
-from paramserver.base.arrays import Floats, aligned
-from paramserver.client.values import MAX_EXACT_INTEGER
+from paramserver.base import Floats, aligned
+from paramserver.client import MAX_EXACT_INTEGER
 from paramserver.errors import UserError
 
 FLOAT_TYPES = ("float32", "bfloat16", "float16")

@@ -14,6 +14,6 @@ run could not reproduce. The part that does not depend on the framework is in `n
 - `model_file` loads a trained model from its file.
 """
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 
 import_optional("torch", "paramserver.torch", "torch")

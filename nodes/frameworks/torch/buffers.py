@@ -20,8 +20,8 @@ import numpy as np
 import torch
 
 from nodes.frameworks.description import Slot
-from paramserver.base.arrays import Floats
-from paramserver.training.task import MicrobatchInfo
+from paramserver.base import Floats
+from paramserver.training import MicrobatchInfo
 
 RUNNING_STATISTICS = ("running_mean", "running_var")
 

@@ -12,13 +12,12 @@ from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
 from nodes.frameworks.torch.row_sources import RowSource, StoredRows, TableRows
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.models import format_first_error
-from paramserver.config.spec.rows import RowsSpec, SparseOptimizer, ids_of
+from paramserver.base import Floats
+from paramserver.config import RowsSpec, SparseOptimizer, format_spec_error, ids_of
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
-    from paramserver.client.sync import SyncSparseTable
+    from paramserver.client import SyncSparseTable
 
 ROW_OPTIONS = ("init_scale", "admit_after", "max_candidates", "expire_after")
 NEUTRAL_OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False}
@@ -90,7 +89,7 @@ class RowModule(torch.nn.Module):
         try:
             self.spec = RowsSpec(dim=embedding_dim, optimizer=optimizer, **options)
         except ValidationError as error:
-            raise UserError(f"{name}: {format_first_error(error, RowsSpec)}") from None
+            raise UserError(f"{name}: {format_spec_error(error, RowsSpec)}") from None
         self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
         self.anchor = torch.nn.Parameter(torch.zeros(0, device=device, dtype=dtype))
         self.source: RowSource = StoredRows.empty(embedding_dim)

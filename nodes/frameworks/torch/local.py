@@ -12,7 +12,7 @@ from nodes.frameworks.description import Slot, overlapping
 from nodes.frameworks.torch.parameters import TorchParameters
 from nodes.frameworks.torch.schedule import is_required
 from nodes.frameworks.torch.surroundings import is_copy
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.errors import UserError
 
 CHECKED_STEP = 10

@@ -9,7 +9,7 @@ import xxhash
 
 from nodes.frameworks.description import Role, TensorInfo
 from nodes.frameworks.torch.buffers import BufferRef
-from paramserver.client.values import MAX_EXACT_INTEGER
+from paramserver.client import MAX_EXACT_INTEGER
 from paramserver.errors import UserError
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)

@@ -10,8 +10,7 @@ from safetensors import SafetensorError, safe_open
 
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.row_sources import StoredRows
-from paramserver.checkpoint.rows import MappedRows, row_tensors
-from paramserver.checkpoint.tensors import MappedTensors
+from paramserver.checkpoint import MappedRows, MappedTensors, row_tensors
 from paramserver.errors import BadCheckpoint
 
 

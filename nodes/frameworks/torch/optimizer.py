@@ -10,8 +10,7 @@ import torch
 
 from nodes.frameworks.description import USE_DILOCO
 from nodes.frameworks.torch.schedule import Schedule
-from paramserver.config.spec.groups import ParameterGroup
-from paramserver.config.spec.table import Optimizer
+from paramserver.config import Optimizer, ParameterGroup
 from paramserver.errors import UserError
 from paramserver_kernels.optimizer import OptimizerName
 

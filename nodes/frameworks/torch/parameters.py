@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import torch
 
 from nodes.frameworks.description import Slot, overlapping
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.errors import UserError
 
 MAX_CACHED_BUFFERS = 24

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 import numpy as np
 import torch
 
-from paramserver.base.arrays import Floats
-from paramserver.checkpoint.rows import lookup_rows
-from paramserver.config.spec.rows import Ids, Keys
+from paramserver.base import Floats
+from paramserver.checkpoint import lookup_rows
+from paramserver.config import Ids, Keys
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
-    from paramserver.client.sync import SyncSparseTable
+    from paramserver.client import SyncSparseTable
 
 
 class Lookup(NamedTuple):

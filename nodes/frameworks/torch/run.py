@@ -24,10 +24,10 @@ from nodes.frameworks.torch.switches import Positions, Switches
 from nodes.frameworks.worker.loop import ScriptRun
 from nodes.frameworks.worker.repetition import check_same_loss, duplicate
 from nodes.frameworks.worker.sampling import Batch, Sampler
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import Optimizer
+from paramserver.base import Floats
+from paramserver.config import Optimizer
 from paramserver.errors import UserError
-from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training import MicrobatchInfo, StepResult
 
 EARLY_CHECKSUMS, CHECKSUM_PERIOD = (10, 100), 1000
 """The microbatches for which a worker hashes the model's tensors, to detect changes by the loop.

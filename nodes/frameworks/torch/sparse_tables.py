@@ -12,11 +12,11 @@ import numpy as np
 from nodes.frameworks.torch.embedding import RowModule, row_modules
 from nodes.frameworks.torch.model import checksum
 from nodes.frameworks.torch.row_sources import Lookup, StoredRows
-from paramserver.base.arrays import Floats
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.config.spec.rows import Ids
+from paramserver.base import Floats
+from paramserver.checkpoint import MappedRows
+from paramserver.config import Ids
 from paramserver.errors import UserError
-from paramserver.training.task import RowGradient
+from paramserver.training import RowGradient
 
 COMPARED_ROWS = 256
 """The approximate number of rows of a frozen module that the workers of a script compare."""

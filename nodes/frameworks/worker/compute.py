@@ -37,14 +37,12 @@ from typing import Any, Literal
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.task import description_of
-from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.config.spec.rows import Ids
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import Floats, Span
+from paramserver.checkpoint import MappedRows
+from paramserver.config import Ids, RunSpec
 from paramserver.errors import ParamserverError, UserError
-from paramserver.scheduler.work.evaluation import Split
-from paramserver.training.task import (
+from paramserver.scheduler import Split
+from paramserver.training import (
     FULL_BATCH,
     BlobFetcher,
     Compute,

@@ -21,15 +21,11 @@ from nodes.frameworks.messages import (
     ScriptEnd,
 )
 from nodes.frameworks.worker.output import Output
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.waiting import Backoff
-from paramserver.checkpoint.rows import MappedRows
+from paramserver.base import POLL_INTERVAL, Backoff, Floats, PauseAwareClock, aligned
+from paramserver.checkpoint import MappedRows
 from paramserver.errors import NotReady, RequestFailed, TryAgain, Unsupported
-from paramserver.peer.peer import Peer
-from paramserver.rpc.requests import byte_view
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.peer import Peer
+from paramserver.rpc import RequestMessage, byte_view
 
 A = TypeVar("A")
 

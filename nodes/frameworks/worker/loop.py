@@ -19,14 +19,11 @@ from nodes.frameworks.step_counts import set_skipped_steps
 from nodes.frameworks.worker.compute import Request, ScriptBackend
 from nodes.frameworks.worker.process import exit_if_spare, join_run, uses_diloco
 from nodes.frameworks.worker.sampling import Batch, Sampler
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.config.spec.rates import MAX_RATE
-from paramserver.config.spec.rows import Ids
-from paramserver.config.spec.run import MAX_EPOCHS, MAX_METRICS, Sums
+from paramserver.base import Floats, Span, aligned
+from paramserver.checkpoint import MappedRows
+from paramserver.config import MAX_EPOCHS, MAX_METRICS, MAX_RATE, Ids, Sums
 from paramserver.errors import NotReady, UserError
-from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training import MicrobatchInfo, StepResult
 from paramserver_kernels.engine.magnitude import is_finite
 
 T = TypeVar("T")

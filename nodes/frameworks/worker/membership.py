@@ -5,15 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.base.identity import PeerId
-from paramserver.cli.options import without_zookeeper
-from paramserver.cli.run_peer import listening_toward
-from paramserver.config.address import is_loopback, join_address, parse_address, split_address
-from paramserver.config.secrets import read_secret
-from paramserver.config.sections import PeerConfig, TlsConfig
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.lifeline import read_bootstrap_info
-from paramserver.peer.launch.local_runs import find_local_run
+from paramserver.base import PeerId
+from paramserver.cli import listening_toward, without_zookeeper
+from paramserver.config import (
+    PeerConfig,
+    TlsConfig,
+    is_loopback,
+    join_address,
+    parse_address,
+    read_secret,
+    split_address,
+)
+from paramserver.peer import BootstrapInfo, find_local_run, read_bootstrap_info
 
 
 class Membership(NamedTuple):

@@ -21,16 +21,11 @@ from nodes.frameworks.worker.compute import ScriptBackend
 from nodes.frameworks.worker.link import DriverLink
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.output import Output
-from paramserver.base.loop import run_loop
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.waiting import cancel_and_wait, root_cause
-from paramserver.config.spec.run import SCRIPT_TASK, RunSpec, WorkerScope
+from paramserver.base import POLL_INTERVAL, cancel_and_wait, root_cause, run_loop
+from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError, TryAgain, error_class
-from paramserver.peer.launch.lifeline import watch_lifeline
-from paramserver.peer.peer import Peer
-from paramserver.training.context import PeerContext
-from paramserver.training.task import BlobFetcher, Compute, ReportActivity
-from paramserver.training.worker.role import WorkerRole
+from paramserver.peer import Peer, watch_lifeline
+from paramserver.training import BlobFetcher, Compute, PeerContext, ReportActivity, WorkerRole
 
 log = logging.getLogger(__name__)
 

@@ -24,11 +24,10 @@ from nodes.frameworks.worker.compute import ScriptBackend
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, LEFT_LOOP, WorkerPeer, exit_within
 from nodes.frameworks.worker.standalone import train_standalone
-from paramserver.base.loop import TERMINATION_SIGNALS
-from paramserver.base.wording import echo
-from paramserver.cli.signals import SignalDebouncer, exit_by_signal
+from paramserver.base import TERMINATION_SIGNALS, echo
+from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.errors import NotReady, UserError
-from paramserver.peer.launch.lifeline import die_with_parent
+from paramserver.peer import die_with_parent
 
 MAX_ERROR_CHARS = 1000
 _BUFFERED_FILES = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}

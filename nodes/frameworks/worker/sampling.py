@@ -15,9 +15,9 @@ from typing import NamedTuple
 import numpy as np
 
 from nodes.frameworks.description import DataInfo
-from nodes.run.sampling import permutation
-from paramserver.config.spec.window import Window
-from paramserver.training.task import MicrobatchInfo
+from nodes.run import permutation
+from paramserver.config import Window
+from paramserver.training import MicrobatchInfo
 
 VALIDATION_STEP = -1
 """The step number from which validation seeds are derived, so they are the same in every epoch."""

@@ -20,12 +20,10 @@ from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.worker.compute import ScriptBackend
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.peer import LEFT_LOOP, WorkerPeer
-from paramserver.base.identity import new_identity
-from paramserver.base.package_names import safe_path
-from paramserver.base.wording import echo
-from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.base import echo, new_identity, safe_path
+from paramserver.config import ClusterConfig, PeerConfig
 from paramserver.errors import UserError, error_class
-from paramserver.peer.launch.local_runs import LocalRun
+from paramserver.peer import LocalRun
 
 WORKER = "worker-0"
 PATIENCE = 86_400.0

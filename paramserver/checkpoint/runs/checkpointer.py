@@ -14,8 +14,7 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base import Floats, gather_or_cancel
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.checkpoint.runs.files import (
     MODEL_FILE,
@@ -28,7 +27,7 @@ from paramserver.checkpoint.runs.files import (
 from paramserver.checkpoint.runs.row_state import warm_rows, write_rows
 from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource
 from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
-from paramserver.config.spec.run import RunSpec
+from paramserver.config import RunSpec
 from paramserver.errors import (
     NonFinite,
     NotReady,
@@ -40,8 +39,8 @@ from paramserver.errors import (
     UnknownTable,
     Unsupported,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.scheduler.machine.run import Run
+from paramserver.rpc import ConnectionPool
+from paramserver.scheduler import Run
 from paramserver.scheduler.messages import AwaitSnapshot, ResumeRun, SnapshotAt, TakeSnapshot
 
 log = logging.getLogger(__name__)

@@ -38,20 +38,17 @@ from pydantic import ValidationError, model_validator
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save_file
 
-from paramserver.base.arrays import Floats
-from paramserver.base.files import open_file, regular_file_size
+from paramserver.base import Floats, open_file, regular_file_size
 from paramserver.checkpoint.messages import SliceFile
 from paramserver.checkpoint.runs.row_state import saved_rows
 from paramserver.checkpoint.runs.row_transfer import RowSource
 from paramserver.checkpoint.runs.snapshots import TableState
 from paramserver.checkpoint.tensors import MappedTensors
 from paramserver.cluster.messages import Folder
-from paramserver.config.spec.models import FrozenModel
-from paramserver.config.spec.run import MAX_ATTEMPTS, RunSpec
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import MAX_ATTEMPTS, FrozenModel, RunSpec, TableSpec
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver.rpc.wire.registry import Count
-from paramserver.scheduler.machine.progress import SavedProgress
+from paramserver.rpc import Count
+from paramserver.scheduler import SavedProgress
 from paramserver_kernels.optimizer import state_count
 
 FORMAT = "paramserver-checkpoint/5"

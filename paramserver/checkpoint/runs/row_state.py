@@ -25,11 +25,9 @@ from paramserver.checkpoint.tensors import (
     TensorWriter,
     extend_safetensors,
 )
-from paramserver.config.spec.rows import RowBlock, RowsSpec
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import RowBlock, RowsSpec, TableSpec
 from paramserver.errors import BadCheckpoint
-from paramserver.shard.rows.optimizers import warm_records
-from paramserver.shard.rows.partition import COUNTER_WIDTH, store_widths
+from paramserver.shard import COUNTER_WIDTH, store_widths, warm_records
 
 
 def _state_tensor(table: str) -> str:

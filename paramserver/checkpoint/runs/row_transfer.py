@@ -14,14 +14,12 @@ from typing import Protocol, TypeVar
 
 import numpy as np
 
-from paramserver.base.timing import PROBE_TIMEOUT
-from paramserver.base.waiting import gather_or_cancel
-from paramserver.client.retry import Deadline, RetryState
-from paramserver.client.routing import GroupCall, Router
-from paramserver.cluster.map import Member
-from paramserver.config.spec.rows import KEY_BYTES, RowBlock
+from paramserver.base import PROBE_TIMEOUT, gather_or_cancel
+from paramserver.client import Deadline, GroupCall, RetryState, Router
+from paramserver.cluster import Member
+from paramserver.config import KEY_BYTES, RowBlock
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.rows.messages import (
     CountRows,

@@ -10,13 +10,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.waiting import cancel_and_wait
+from paramserver.base import Floats, aligned, cancel_and_wait
 from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource, RowUpload
-from paramserver.client.retry import Deadline
-from paramserver.client.routing import GroupCall
-from paramserver.client.table import TableClient
-from paramserver.config.spec.table import TableSpec
+from paramserver.client import Deadline, GroupCall, TableClient
+from paramserver.config import TableSpec
 from paramserver.errors import NotReady
 from paramserver.shard.messages import ReadSnapshot, Restore, SnapshotVersion
 from paramserver_kernels.optimizer import state_count

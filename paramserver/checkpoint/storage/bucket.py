@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 from paramserver.checkpoint.storage.credentials import profile_options
 from paramserver.errors import NotReady, UserError
 

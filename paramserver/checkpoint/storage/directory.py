@@ -9,10 +9,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from paramserver.base.files import open_file
+from paramserver.base import open_file
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
-from paramserver.config.sections import ClusterConfig, expand_path
+from paramserver.config import ClusterConfig, expand_path
 from paramserver.errors import ConfigurationError, ParamserverError, StorageFailed
 
 Content = bytes | bytearray | memoryview

@@ -6,7 +6,7 @@ import re
 from pathlib import Path, PosixPath
 from typing import Self
 
-from paramserver.config.sections import reject_credentials
+from paramserver.config import reject_credentials
 
 SCHEMES = ("s3", "s3a", "gs", "az", "abfs", "abfss")
 _URL = re.compile(rf"({'|'.join(SCHEMES)}):/+(.*)", re.DOTALL)  # `Path` merges the two slashes

@@ -17,22 +17,18 @@ from dataclasses import dataclass, field
 
 import xxhash
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
-from paramserver.base.waiting import Notifier
+from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, PeerId
 from paramserver.checkpoint.messages import ReportCheckpoints, SliceFile, WriteSlices
 from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.checkpoint.tables.files import Manifest
 from paramserver.checkpoint.tables.log import TableLog
 from paramserver.checkpoint.tables.primaries import Primaries
-from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_view import MapView
+from paramserver.cluster import ClusterMap, MapView
 from paramserver.cluster.messages import Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
+from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
+from paramserver.shard import SliceStore
 from paramserver.shard.messages import CheckpointStatus, CheckpointTable
-from paramserver.shard.store import SliceStore
 
 log = logging.getLogger(__name__)
 

@@ -9,17 +9,15 @@ import safetensors.numpy
 from blake3 import blake3
 from pydantic import Field
 
-from paramserver.base.files import content_hash
+from paramserver.base import content_hash
 from paramserver.checkpoint.messages import SliceFile
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.checkpoint.tensors import encode_tensors
 from paramserver.cluster.messages import Folder
-from paramserver.config.spec.models import FrozenModel
-from paramserver.config.spec.table import TableSpec
-from paramserver.config.untrusted import parse_strict
+from paramserver.config import FrozenModel, TableSpec, parse_strict
 from paramserver.errors import BadCheckpoint, InvalidDocument
-from paramserver.rpc.wire.registry import Count, Seconds
-from paramserver.shard.pinning import SliceSnapshot
+from paramserver.rpc import Count, Seconds
+from paramserver.shard import SliceSnapshot
 
 FORMAT = "paramserver-table/1"
 MAX_MANIFEST_BYTES = 4 << 20

@@ -7,8 +7,7 @@ import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, gather_or_cancel
 from paramserver.checkpoint.messages import (
     Acknowledged,
     CheckSlices,
@@ -24,16 +23,11 @@ from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
 from paramserver.checkpoint.tables.log import SliceFiles, list_tables
 from paramserver.checkpoint.tables.runs import RunSlices
 from paramserver.checkpoint.tables.transfer import restore_slice
-from paramserver.cluster.map import TableStorage
-from paramserver.cluster.map_view import MapView
+from paramserver.cluster import MapView, TableStorage
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
-from paramserver.shard.applier import Applier
+from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.shard import DEMOTED, Applier, ShardTable, Slice, SliceStore, weights_of
 from paramserver.shard.messages import CountUnloaded, SlicesLeft
-from paramserver.shard.pinning import weights_of
-from paramserver.shard.slice import DEMOTED, Slice
-from paramserver.shard.store import SliceStore
-from paramserver.shard.table import ShardTable
 
 log = logging.getLogger(__name__)
 

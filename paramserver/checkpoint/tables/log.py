@@ -37,9 +37,9 @@ from paramserver.checkpoint.tables.files import (
     encode_slice,
 )
 from paramserver.cluster.messages import StoredTable
-from paramserver.config.spec.table import FOLDER_PATTERN
+from paramserver.config import FOLDER_PATTERN
 from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
-from paramserver.shard.pinning import SliceSnapshot
+from paramserver.shard import SliceSnapshot
 
 ROOT = "tables"
 MAX_SEAL_CONFLICTS = 100

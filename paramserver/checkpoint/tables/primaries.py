@@ -7,9 +7,7 @@ import itertools
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import PROBE_TIMEOUT
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base import PROBE_TIMEOUT, PeerId, gather_or_cancel
 from paramserver.checkpoint.messages import (
     EndCheckpoint,
     LastCheckpoint,
@@ -18,10 +16,10 @@ from paramserver.checkpoint.messages import (
     SliceFile,
     WriteSlices,
 )
-from paramserver.client.routing import find_table
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.client import find_table
+from paramserver.cluster import ClusterMap, Member
 from paramserver.errors import ParamserverError
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc import ConnectionPool
 from paramserver.shard.messages import SliceRef
 
 T = TypeVar("T")

@@ -11,34 +11,37 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
-from paramserver.base.waiting import gather_or_cancel
-from paramserver.base.wording import pluralize
+from paramserver.base import (
+    POLL_INTERVAL,
+    PROBE_TIMEOUT,
+    PauseAwareClock,
+    PeerId,
+    gather_or_cancel,
+    pluralize,
+)
 from paramserver.checkpoint.messages import (
     Acknowledged,
     DropStoredTable,
     ListStoredTables,
     ReportCheckpoints,
 )
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.leader.durable import (
+from paramserver.cluster import (
+    MAX_POLL_GAP,
+    ClusterMap,
+    Coordinator,
+    Leader,
+    MapView,
+    Member,
     absent_chains,
     restore_tables,
     storage_shards,
     tables_to_restore,
     with_checkpoints,
 )
-from paramserver.cluster.leader.recovery_timer import MAX_POLL_GAP
-from paramserver.cluster.leader.service import Leader
-from paramserver.cluster.map import ClusterMap, Member
-from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Problem, StoredTable
-from paramserver.config.sections import ClusterConfig
+from paramserver.config import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
+from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
 
 log = logging.getLogger(__name__)
 

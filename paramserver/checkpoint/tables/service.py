@@ -6,23 +6,19 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LEAVE_TIMEOUT
+from paramserver.base import LEAVE_TIMEOUT, PeerId
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.checkpoint.tables.checkpointer import TableCheckpointer
 from paramserver.checkpoint.tables.loader import SliceLoader
 from paramserver.checkpoint.tables.writer import SliceWriter
-from paramserver.client.checkpoints import request_checkpoint
-from paramserver.client.routing import Router
-from paramserver.cluster.map_view import LocalMap, MapView
+from paramserver.client import Router, request_checkpoint
+from paramserver.cluster import LocalMap, MapView
 from paramserver.cluster.messages import Problem
-from paramserver.config.sections import ClusterConfig
+from paramserver.config import ClusterConfig
 from paramserver.errors import ParamserverError
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler
-from paramserver.shard.applier import Applier
-from paramserver.shard.store import SliceStore
+from paramserver.rpc import ConnectionPool, Handler
+from paramserver.shard import Applier, SliceStore
 
 log = logging.getLogger(__name__)
 

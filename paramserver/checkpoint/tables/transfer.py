@@ -22,14 +22,20 @@ import numpy.typing as npt
 from paramserver.checkpoint.messages import SliceFile
 from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.checkpoint.tables.log import SliceFiles
-from paramserver.config.spec.rows import RowBlock
+from paramserver.config import RowBlock
 from paramserver.errors import BadCheckpoint, BadMessage
-from paramserver.shard.pinning import SliceSnapshot, load_snapshot
-from paramserver.shard.rows.partition import RowPartition, RowSnapshot
-from paramserver.shard.rows.scan import chunk_rows, read_pinned
-from paramserver.shard.slice import Slice
-from paramserver.shard.snapshots import load_rows, require_room
-from paramserver.shard.table import ShardTable
+from paramserver.shard import (
+    RowPartition,
+    RowSnapshot,
+    ShardTable,
+    Slice,
+    SliceSnapshot,
+    chunk_rows,
+    load_rows,
+    load_snapshot,
+    read_pinned,
+    require_room,
+)
 
 PART_BYTES = 16 << 20
 _PARTS, _HASHES, _HASH_BYTES = "parts", "hashes", 32

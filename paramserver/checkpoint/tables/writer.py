@@ -8,9 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
-from paramserver.base.waiting import gather_or_cancel
+from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, PeerId, gather_or_cancel
 from paramserver.checkpoint.messages import (
     Acknowledged,
     EndCheckpoint,
@@ -26,16 +24,19 @@ from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
 from paramserver.checkpoint.tables.log import SliceFiles
 from paramserver.checkpoint.tables.runs import RunSlices
 from paramserver.checkpoint.tables.transfer import write_snapshot
-from paramserver.cluster.map_view import MapView
+from paramserver.cluster import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
-from paramserver.shard.applier import Applier
-from paramserver.shard.memory import allocate_resident
+from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.shard import (
+    Applier,
+    PinAtWork,
+    PinWork,
+    ShardTable,
+    Slice,
+    SliceStore,
+    allocate_resident,
+)
 from paramserver.shard.messages import SlicesLeft
-from paramserver.shard.pinning import PinAtWork, PinWork
-from paramserver.shard.slice import Slice
-from paramserver.shard.store import SliceStore
-from paramserver.shard.table import ShardTable
 
 ROW_WRITERS = 2
 """The slices with rows that are written at a time; each reads its chunks on the event loop."""

@@ -6,13 +6,13 @@ import contextlib
 import time
 from collections.abc import AsyncIterator
 
-from paramserver.base.clock import Clock
+from paramserver.base import Clock
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.store.remote import open_remote
 from paramserver.cluster.coordination.store.session import CoordinationStore
-from paramserver.config.sections import ClusterConfig
+from paramserver.config import ClusterConfig
 from paramserver.errors import NotReady, Unavailable, Unsupported
-from paramserver.rpc.network import Network
+from paramserver.rpc import Network
 
 
 async def open_store(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from paramserver.base.waiting import Notifier, root_cause
+from paramserver.base import Notifier, root_cause
 from paramserver.cluster.coordination.documents import ABSENT, Documents
 from paramserver.cluster.coordination.election import Election, LeaderInfo
 from paramserver.cluster.coordination.layout import Layout, ParentNodes

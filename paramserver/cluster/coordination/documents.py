@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from paramserver.base.timing import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
+from paramserver.base import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
 from paramserver.cluster.coordination.layout import ParentNodes
 from paramserver.cluster.coordination.node_data import NodeReader, encode
 from paramserver.cluster.coordination.store.interface import (

@@ -16,8 +16,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paramserver.base.identity import PeerId
-from paramserver.base.waiting import Notifier
+from paramserver.base import Notifier, PeerId
 from paramserver.cluster.coordination.layout import Layout, ParentNodes
 from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.coordination.node_data import NodeReader, encode

@@ -12,9 +12,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, RootModel
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS
-from paramserver.base.waiting import Notifier
+from paramserver.base import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS, Notifier, PeerId
 from paramserver.cluster.coordination.layout import Layout, ParentNodes, is_name
 from paramserver.cluster.coordination.node_data import NodeReader, encode
 from paramserver.cluster.coordination.store.interface import ANY, Delete, Stat
@@ -25,9 +23,7 @@ from paramserver.cluster.coordination.watching import (
     wait_to_retry,
     with_retries,
 )
-from paramserver.config.address import is_peer_address
-from paramserver.config.spec.run import RECIPE_TASK, WorkerScope
-from paramserver.config.untrusted import parse_strict
+from paramserver.config import RECIPE_TASK, WorkerScope, is_peer_address, parse_strict
 from paramserver.errors import (
     BadVersion,
     Forbidden,

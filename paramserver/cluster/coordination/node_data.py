@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from itertools import islice
 
 from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
-from paramserver.config.documents import is_deeper
+from paramserver.config import is_deeper
 from paramserver.errors import InvalidDocument
 
 log = logging.getLogger(__name__)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from paramserver.base.timing import REREGISTER_TIMEOUT
-from paramserver.base.waiting import Notifier
+from paramserver.base import REREGISTER_TIMEOUT, Notifier
 from paramserver.cluster.coordination.election import Election
 from paramserver.cluster.coordination.members import Members
 from paramserver.errors import BadVersion, NoNode, Unavailable

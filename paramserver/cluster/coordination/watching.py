@@ -11,14 +11,14 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import (
+from paramserver.base import (
     STORE_POLL_INTERVAL,
     STORE_POLL_PEERS,
     STORE_RETRY_DELAY,
     STORE_RETRY_SESSIONS,
+    Notifier,
+    PauseAwareClock,
 )
-from paramserver.base.waiting import Notifier
 from paramserver.cluster.coordination.store.interface import SessionState, StoreSession, WatchKind
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import (

@@ -12,13 +12,11 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from paramserver.base.wording import describe_shortfall
+from paramserver.base import describe_shortfall
 from paramserver.cluster.leader.allocation import Demand, allocate
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered, workers_for
 from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.spec.slicing import ITEMSIZE
-from paramserver.config.spec.table import TableSpec, shadow_bytes
+from paramserver.config import ITEMSIZE, RunSpec, TableSpec, shadow_bytes
 from paramserver_kernels.optimizer import state_count
 
 MAX_ACTIVE_RUNS = 32

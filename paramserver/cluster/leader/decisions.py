@@ -11,7 +11,7 @@ from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
 from paramserver.cluster.map import ClusterMap, RunEntry
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import TableSpec
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 
 MAX_DIFFS = 5

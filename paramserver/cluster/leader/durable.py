@@ -6,12 +6,12 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.cluster.leader.admission import place_table
 from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import ClusterMap, Member, TableStorage
 from paramserver.cluster.messages import StoredTable
-from paramserver.config.spec.table import parse_table_spec
+from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady
 
 RESTORE_PENDING = (

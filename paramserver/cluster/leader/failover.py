@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 
-from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.leader.admission import avoided_shards
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
 from paramserver.cluster.map import Chain, ClusterMap, Member

@@ -11,13 +11,12 @@ import json
 from collections.abc import Collection, Sequence
 from itertools import groupby
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.cluster.leader.admission import BSP_VERSIONS, avoided_shards
 from paramserver.cluster.leader.balance import merge, next_move
 from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import Chain, ClusterMap, Member
-from paramserver.config.spec.slicing import ITEMSIZE
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import ITEMSIZE, TableSpec
 from paramserver_kernels.optimizer import state_count
 
 MAX_MOVE_BYTES = 24 * 1024 * 1024

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from paramserver.base.clock import PauseAwareClock
+from paramserver.base import PauseAwareClock
 from paramserver.cluster.leader.failover import missing_replicas
 from paramserver.cluster.leader.view import LeaderView, is_registered
-from paramserver.config.spec.run import RunSpec
+from paramserver.config import RunSpec
 
 MAX_POLL_GAP = 5.0
 """Longest expected gap between two leader checks, in seconds; longer gaps mean a paused process."""

@@ -19,10 +19,15 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 
-from paramserver.base.clock import Clock
-from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import POLL_INTERVAL, PROBE_INTERVAL, PROBE_TIMEOUT
-from paramserver.base.waiting import Notifier
+from paramserver.base import (
+    POLL_INTERVAL,
+    PROBE_INTERVAL,
+    PROBE_TIMEOUT,
+    ChainOwner,
+    Clock,
+    Notifier,
+    PeerId,
+)
 from paramserver.cluster.coordination.coordinator import ABSENT, Coordinator
 from paramserver.cluster.coordination.election import Term
 from paramserver.cluster.coordination.layout import is_name
@@ -44,8 +49,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import GetMap
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
-from paramserver.config.spec.run import RunSpec, WorkerScope
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import RunSpec, TableSpec, WorkerScope
 from paramserver.errors import (
     BadVersion,
     Fenced,
@@ -55,7 +59,7 @@ from paramserver.errors import (
     StoreError,
     ValueTooLarge,
 )
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc import ConnectionPool
 
 log = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.cluster.map import ClusterMap, Member, RunEntry
-from paramserver.config.spec.run import RunSpec, WorkerScope
+from paramserver.config import RunSpec, WorkerScope
 
 
 @dataclass(frozen=True, slots=True)

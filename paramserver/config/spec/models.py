@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from paramserver.base.wording import did_you_mean
+from paramserver.base import did_you_mean
 
 
 class FrozenModel(BaseModel):
@@ -13,7 +13,7 @@ class FrozenModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
 
-def format_first_error(error: ValidationError, model: type[BaseModel], depth: int = 1) -> str:
+def format_spec_error(error: ValidationError, model: type[BaseModel], depth: int = 1) -> str:
     """Format the first validation error as one line: the key and the problem.
 
     For an unknown key at ``depth``, the line suggests the fields of ``model``.

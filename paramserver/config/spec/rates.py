@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 from pydantic_core import InitErrorDetails, PydanticCustomError
 
-from paramserver.base.arrays import to_scalar
+from paramserver.base import to_scalar
 
 MAX_RATE = 1e30
 """The largest allowed learning rate."""

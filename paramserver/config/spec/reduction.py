@@ -17,7 +17,7 @@ The shard adds [2, 3) to B's [3, 4) and then adds the two halves, which gives 0 
 
 from __future__ import annotations
 
-from paramserver.base.spans import Span
+from paramserver.base import Span
 
 
 def subtrees(span: Span, microbatches: int) -> list[Span]:

@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import Field, ValidationError, model_validator
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.models import FrozenModel, format_first_error
+from paramserver.base import Floats
+from paramserver.config.spec.models import FrozenModel, format_spec_error
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER, Rate
 from paramserver.errors import BadMessage, UserError
 
@@ -98,7 +98,7 @@ class SparseOptimizer(FrozenModel):
             if values:
                 cls.__pydantic_validator__.validate_python(values)
         except ValidationError as error:
-            raise UserError(f"optimizer: {format_first_error(error, cls)}") from None
+            raise UserError(f"optimizer: {format_spec_error(error, cls)}") from None
         return super().__new__(cls)
 
     @model_validator(mode="after")

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
+from paramserver.base import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.table import RUN_TABLE_SUFFIX, Optimizer, TableSpec

@@ -12,8 +12,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
 
-from paramserver.base.identity import Consistency
-from paramserver.config.spec.models import FrozenModel, format_first_error
+from paramserver.base import Consistency
+from paramserver.config.spec.models import FrozenModel, format_spec_error
 from paramserver.config.spec.rates import (
     MAX_SAFE_INTEGER,
     Momentum,
@@ -340,8 +340,8 @@ def _format_first_error(error: ValidationError, model: type[BaseModel]) -> str:
     """Format the first validation error as one line: the key and the problem."""
     location = error.errors(include_url=False)[0]["loc"]
     if location[-3:-2] == ("phases",):
-        return format_first_error(error, OptimizerPhase, len(location))
-    return format_first_error(error, model)
+        return format_spec_error(error, OptimizerPhase, len(location))
+    return format_spec_error(error, model)
 
 
 def check_table_name(name: object) -> None:

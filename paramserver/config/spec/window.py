@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from paramserver.base.spans import Span
+from paramserver.base import Span
 
 
 class Window(NamedTuple):

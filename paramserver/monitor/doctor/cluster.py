@@ -7,25 +7,30 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from paramserver.base.identity import new_identity
-from paramserver.base.timing import DIAL_BACK_TIMEOUT, PROBE_TIMEOUT
-from paramserver.base.wording import escape_controls, pluralize
-from paramserver.cluster.coordination.connecting import connect_observer
-from paramserver.cluster.coordination.members import MemberInfo
-from paramserver.cluster.joining import announced_address
+from paramserver.base import (
+    DIAL_BACK_TIMEOUT,
+    PROBE_TIMEOUT,
+    escape_controls,
+    new_identity,
+    pluralize,
+)
+from paramserver.cluster import MemberInfo, announced_address, connect_observer
 from paramserver.cluster.messages import GetHealth
-from paramserver.config.address import is_loopback, split_address
-from paramserver.config.sections import ClusterConfig
+from paramserver.config import ClusterConfig, is_loopback, split_address
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.messages import DialBack, DialBackReply
-from paramserver.rpc.network import Listener, Network
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.receive_budget import ReceiveBudget
-from paramserver.rpc.requests import Request, Response
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.tcp.sockets import is_local
-from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc import (
+    ConnectionPool,
+    Identity,
+    Listener,
+    Network,
+    ReceiveBudget,
+    Request,
+    Response,
+    TcpNetwork,
+    is_local,
+)
 
 MAX_CONCURRENT_TESTS = 32
 

@@ -12,14 +12,11 @@ import asyncio
 import contextlib
 from typing import Literal
 
-from paramserver.base.hosts import resolve_host
-from paramserver.base.timing import DIAL_BACK_TIMEOUT
-from paramserver.config.address import join_address
+from paramserver.base import DIAL_BACK_TIMEOUT, resolve_host
+from paramserver.config import join_address
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.monitor.doctor.messages import DialBack, DialBackReply
-from paramserver.rpc.network import Network
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
-from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc import Identity, Network, Request, Response, collect_handlers, handles
 
 
 class DialBackService:

@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paramserver.base.wording import format_columns, pluralize
+from paramserver.base import format_columns, pluralize
 
 INDENT = "  "
 MAX_WIDTH = 100

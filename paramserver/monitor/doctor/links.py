@@ -6,18 +6,16 @@ import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from paramserver.base.identity import new_identity
-from paramserver.client.operator import list_members
-from paramserver.cluster.coordination.members import MemberInfo
-from paramserver.config.address import split_address
-from paramserver.config.sections import ClusterConfig
+from paramserver.base import new_identity
+from paramserver.client import list_members
+from paramserver.cluster import MemberInfo
+from paramserver.config import ClusterConfig, split_address
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.monitor.doctor.measurement import measure_link
 from paramserver.monitor.doctor.messages import BytesRequest
 from paramserver.monitor.planning.timings import Link
 from paramserver.monitor.planning.traffic import Cluster
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc import Identity, TcpNetwork
 
 MAX_PEERS = 3
 """The most peers to measure. They take turns, because they share this machine's link."""

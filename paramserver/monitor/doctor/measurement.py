@@ -14,8 +14,7 @@ from functools import cache
 from paramserver.errors import BadMessage
 from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesReply, BytesRequest
 from paramserver.monitor.planning.timings import Link
-from paramserver.rpc.network import Channel
-from paramserver.rpc.requests import Request, Response
+from paramserver.rpc import Channel, Request, Response
 
 TRIPS = 5
 FIRST_BYTES = 32 << 10

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.rpc import RequestMessage, message
 
 MAX_REPLY_BYTES = 16 << 20
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from paramserver.base.loop import run_loop
+from paramserver.base import run_loop
 from paramserver.monitor.doctor.measurement import send_bytes
 from paramserver.monitor.doctor.probe_process import MAX_LIFETIME, ProbeChannel
-from paramserver.rpc.tcp.server import Server
-from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc import Identity, Server
 
 
 async def serve(channel: ProbeChannel) -> None:

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from paramserver.base.package_names import safe_path
+from paramserver.base import safe_path
 from paramserver.errors import NotReady
 
 MAX_LIFETIME = 120

@@ -21,10 +21,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.clock import Clock
-from paramserver.base.json_documents import encode_json
-from paramserver.base.wording import echo
-from paramserver.training.events import Event
+from paramserver.base import Clock, echo, encode_json
+from paramserver.training import Event
 
 PROGRESS_INTERVAL = 1.0
 """Minimum seconds between two ``progress`` lines."""

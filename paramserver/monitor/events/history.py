@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from paramserver.scheduler.run_document import EpochEnd, ValidationEnd
-from paramserver.training.events import Event, with_validation
+from paramserver.scheduler import EpochEnd, ValidationEnd
+from paramserver.training import Event, with_validation
 
 
 class History:

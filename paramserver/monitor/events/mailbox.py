@@ -6,7 +6,7 @@ import copy
 import threading
 from collections import deque
 
-from paramserver.training.events import Event, Gap
+from paramserver.training import Event, Gap
 
 MAX_EVENTS = 10_000
 

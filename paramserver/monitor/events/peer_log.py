@@ -9,14 +9,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import cast
 
-from paramserver.base.clock import Clock
-from paramserver.base.timing import POLL_INTERVAL, REJOIN_GRACE
-from paramserver.base.wording import pluralize
-from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Clock, pluralize
+from paramserver.cluster import MemberInfo
 from paramserver.monitor.events.progress import EventLines
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.context import PeerContext
-from paramserver.training.events import EventStream
+from paramserver.scheduler import RunDocument
+from paramserver.training import EventStream, PeerContext
 
 log = logging.getLogger(__name__)
 

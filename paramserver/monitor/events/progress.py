@@ -7,10 +7,9 @@ import sys
 import time
 from collections.abc import Callable
 
-from paramserver.base.clock import Clock
-from paramserver.base.wording import pluralize
-from paramserver.scheduler.run_document import EpochEnd, RunDocument, TimeDocument
-from paramserver.training.events import Event, with_validation
+from paramserver.base import Clock, pluralize
+from paramserver.scheduler import EpochEnd, RunDocument, TimeDocument
+from paramserver.training import Event, with_validation
 
 LINE_WIDTH = 80
 """Optional fields are omitted from a line that would be wider than this many columns."""

@@ -15,7 +15,7 @@ from rich.segment import ControlType, Segment
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.base.wording import echo, redirect_echo
+from paramserver.base import echo, redirect_echo
 from paramserver.monitor.events.progress import (
     EventLines,
     ProgressDisplay,
@@ -26,9 +26,8 @@ from paramserver.monitor.events.progress import (
     in_foreground,
     is_training,
 )
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.events import Event
-from paramserver.training.result import Result
+from paramserver.scheduler import RunDocument
+from paramserver.training import Event, Result
 
 REFRESH_RATE = 5
 """Redraws per second."""

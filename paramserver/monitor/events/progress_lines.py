@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import TypeVar
 
-from paramserver.base.clock import Clock
-from paramserver.base.wording import echo
+from paramserver.base import Clock, echo
 from paramserver.monitor.events.progress import (
     LINE_WIDTH,
     EventLines,
@@ -20,8 +19,8 @@ from paramserver.monitor.events.progress import (
     in_foreground,
     is_training,
 )
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.events import Event
+from paramserver.scheduler import RunDocument
+from paramserver.training import Event
 
 T = TypeVar("T")
 

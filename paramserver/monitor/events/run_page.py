@@ -8,16 +8,13 @@ import os
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
-from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
-from paramserver.base.wording import echo
-from paramserver.config.sections import PeerConfig
+from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
+from paramserver.config import PeerConfig
 from paramserver.errors import ParamserverError
 from paramserver.monitor.status.document import VERSION, Status
 from paramserver.monitor.status.server import StatusServer, page_url
-from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.context import PeerContext
-from paramserver.training.events import Event
-from paramserver.training.result import Result
+from paramserver.scheduler import RunDocument
+from paramserver.training import Event, PeerContext, Result
 
 
 class PageHost(PeerContext, Protocol):

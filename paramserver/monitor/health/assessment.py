@@ -8,11 +8,15 @@ from typing import NamedTuple
 
 from pydantic import BaseModel, Field
 
-from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import PROBLEM_GRACE, SLOW_LINK_GRACE
-from paramserver.base.wording import format_bytes, pluralize
-from paramserver.cluster.leader.view import LeaderView, is_registered
-from paramserver.cluster.map import Chain, Member
+from paramserver.base import (
+    PROBLEM_GRACE,
+    SLOW_LINK_GRACE,
+    ChainOwner,
+    PeerId,
+    format_bytes,
+    pluralize,
+)
+from paramserver.cluster import Chain, LeaderView, Member, is_registered
 from paramserver.cluster.messages import (
     PROBLEM_KINDS,
     PeerHealth,
@@ -21,7 +25,7 @@ from paramserver.cluster.messages import (
     RunCheckpoint,
     ShardRows,
 )
-from paramserver.config.address import is_loopback
+from paramserver.config import is_loopback
 from paramserver.monitor.health.slow_link import find_slow_host
 
 MAX_PROBLEMS_PER_KIND = 8

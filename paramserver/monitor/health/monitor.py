@@ -15,18 +15,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import (
+from paramserver.base import (
     NEW_LEADER_HEALTH_DELAY,
     POLL_INTERVAL,
     PROBLEM_GRACE,
     ROW_REPORT_INTERVAL,
+    Clock,
+    PeerId,
 )
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.failure_detector import FailureDetector
-from paramserver.cluster.leader.service import Leader
-from paramserver.cluster.map_view import MapView
+from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView
 from paramserver.cluster.messages import (
     GetHealth,
     GetHealthReply,
@@ -37,7 +34,7 @@ from paramserver.cluster.messages import (
     RunCheckpoint,
     ShardRows,
 )
-from paramserver.config.untrusted import parse_strict
+from paramserver.config import parse_strict
 from paramserver.errors import InvalidDocument, ParamserverError
 from paramserver.monitor.health.assessment import (
     Evidence,
@@ -46,11 +43,9 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.monitor.health.row_usage import have_same_slices, limit_reports
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
-from paramserver.rpc.transfer_times import TransferTimes
-from paramserver.scheduler.host import SchedulerHost
-from paramserver.scheduler.run_document import checkpoint_age
-from paramserver.shard.store import SliceStore
+from paramserver.rpc import Request, Response, TransferTimes, collect_handlers, handles
+from paramserver.scheduler import SchedulerHost, checkpoint_age
+from paramserver.shard import SliceStore
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypedDict
 
-from paramserver.cluster.map import ClusterMap
+from paramserver.cluster import ClusterMap
 from paramserver.cluster.messages import PrimaryRows, ShardRows
 
 MAX_COUNTS = 4096

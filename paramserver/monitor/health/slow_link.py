@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from paramserver.rpc.transfer_times import Transfers
+from paramserver.rpc import Transfers
 
 SLOW_FACTOR = 3.0
 """A slow transfer takes more than this multiple of the fastest pair's time."""

@@ -11,8 +11,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.spec.slicing import ITEMSIZE
+from paramserver.config import ITEMSIZE, RunSpec
 from paramserver.monitor.planning.timings import CodecTimings, Link, Timings
 from paramserver.monitor.planning.traffic import Cluster, Exchange, exchange_of, total, traffic
 

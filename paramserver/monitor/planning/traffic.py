@@ -7,19 +7,15 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from paramserver.base.spans import Span
-from paramserver.base.timing import (
+from paramserver.base import (
     HEARTBEATS_PER_TIMEOUT,
     LIVENESS_CHECKS_PER_TIMEOUT,
+    Span,
     report_interval,
 )
-from paramserver.cluster.leader.placement import BACKUP_FANOUT
-from paramserver.config.sections import DEFAULT_TIMEOUT
-from paramserver.config.spec.reduction import subtrees
-from paramserver.config.spec.slicing import ITEMSIZE
-from paramserver.config.spec.table import TableSpec
-from paramserver.shard.compression.shadows import MAX_SHADOWS
-from paramserver.shard.compression.slices import SliceCodec
+from paramserver.cluster import BACKUP_FANOUT
+from paramserver.config import DEFAULT_TIMEOUT, ITEMSIZE, TableSpec, subtrees
+from paramserver.shard import MAX_SHADOWS, SliceCodec
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES
 from paramserver_kernels.engine.optimizer import state_count
 

@@ -12,11 +12,10 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NotRequired, Required, TypedDict
 
-from paramserver.cluster.coordination.members import MemberInfo
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster import ClusterMap, Member, MemberInfo
 from paramserver.cluster.messages import GetHealthReply, Problem, ShardRows
 from paramserver.monitor.health.row_usage import SparseTableDocument, describe_rows
-from paramserver.scheduler.run_document import RunDocument
+from paramserver.scheduler import RunDocument
 
 VERSION = 3
 """The version of the document; it increases when a key is removed or changes its meaning."""

@@ -19,7 +19,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from paramserver.cluster.messages import PROBLEM_KINDS
-from paramserver.config.spec.run import Phase
+from paramserver.config import Phase
 from paramserver.monitor.health.row_usage import RowCount, SparseTableDocument
 from paramserver.monitor.status.document import (
     CheckpointAge,
@@ -28,7 +28,7 @@ from paramserver.monitor.status.document import (
     Status,
     TableDocument,
 )
-from paramserver.scheduler.run_document import RunDocument, WorkerDocument
+from paramserver.scheduler import RunDocument, WorkerDocument
 
 T = TypeVar("T", bound=Mapping[str, Any])
 Samples = Mapping[tuple[str, str], float]

@@ -11,7 +11,7 @@ from typing import cast
 
 from aiohttp import web
 
-from paramserver.base.json_documents import encode_json
+from paramserver.base import encode_json
 from paramserver.monitor.status.connections import (
     HEADERS,
     HttpConnection,

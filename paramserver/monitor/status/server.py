@@ -17,8 +17,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.config.address import join_address
+from paramserver.base import cancel_and_wait
+from paramserver.config import join_address
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status.document import Status
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Protocol
 
-from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster import Coordinator
 from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.document import (
     CoordinatorDocument,
@@ -19,10 +19,9 @@ from paramserver.monitor.status.document import (
     describe_cluster,
 )
 from paramserver.monitor.status.text import summarize
-from paramserver.rpc.network import Traffic
-from paramserver.shard.replication.replicator import ReplicationCounters
-from paramserver.shard.store import SliceStore
-from paramserver.training.context import PeerContext, Role
+from paramserver.rpc import Traffic
+from paramserver.shard import ReplicationCounters, SliceStore
+from paramserver.training import PeerContext, Role
 
 log = logging.getLogger(__name__)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from paramserver.base.wording import format_age, format_bytes, format_columns, pluralize
-from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.base import format_age, format_bytes, format_columns, pluralize
+from paramserver.cluster import MemberInfo
 from paramserver.monitor.events.progress import (
     format_activity,
     format_epoch,
@@ -16,8 +16,8 @@ from paramserver.monitor.events.progress import (
 )
 from paramserver.monitor.health.row_usage import SparseTableDocument
 from paramserver.monitor.status.document import ListedRun, Status, TableDocument
-from paramserver.rpc.tcp.sockets import is_local
-from paramserver.scheduler.run_document import RunDocument, checkpoint_age
+from paramserver.rpc import is_local
+from paramserver.scheduler import RunDocument, checkpoint_age
 
 MAX_LINES = 16
 """Maximum number of lines about runs in a summary, and about tables."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from paramserver.monitor.events.event_log import PROGRESS_INTERVAL
-from paramserver.training.events import Event
+from paramserver.training import Event
 
 
 class Points(NamedTuple):

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 from paramserver.errors import ConfigurationError
 from paramserver.monitor.tracking.curves import Points
 

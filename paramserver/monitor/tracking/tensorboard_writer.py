@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 from paramserver.monitor.tracking.curves import Points
 
 

@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from paramserver.base.wording import echo
+from paramserver.base import echo
 from paramserver.monitor.tracking.curves import Curves, Points
-from paramserver.training.events import Event
+from paramserver.training import Event
 
 MAX_QUEUED = 20_000
 """The most `Points` that wait for a slow writer; further ones are dropped."""

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from paramserver import __version__
-from paramserver.config.secrets import read_private_file
+from paramserver.config import read_private_file
 from paramserver.errors import NotReady, VersionMismatch
 
 

@@ -9,8 +9,7 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 
-from paramserver.base.loop import TERMINATION_SIGNALS
-from paramserver.base.wording import echo
+from paramserver.base import TERMINATION_SIGNALS, echo
 from paramserver.peer.launch.children import POLL_INTERVAL
 from paramserver.peer.launch.launcher import PeerCommand, describe_exit
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol
 
-from paramserver.base.package_names import safe_path
-from paramserver.config.launch import LaunchConfig
+from paramserver.base import safe_path
+from paramserver.config import LaunchConfig
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 
 MAX_LOG_BYTES = 64 << 10

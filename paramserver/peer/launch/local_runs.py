@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from paramserver.base.files import write_atomic
+from paramserver.base import write_atomic
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from paramserver.base.wording import echo
+from paramserver.base import echo
 from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
 from paramserver.peer.launch.launcher import PeerStatus
 

@@ -13,9 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Literal
 
-from paramserver.base.loop import TERMINATION_SIGNALS
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import TERMINATION_SIGNALS, cancel_and_wait, echo, pluralize
 from paramserver.errors import NotReady, ParamserverError, TryAgain
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerStatus

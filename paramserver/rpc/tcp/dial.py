@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from paramserver.base.hosts import connect_to
-from paramserver.config.sections import TlsConfig
+from paramserver.base import connect_to
+from paramserver.config import TlsConfig
 from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.tcp import same_host

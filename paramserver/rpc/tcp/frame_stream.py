@@ -19,7 +19,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from paramserver.base.waiting import Notifier
+from paramserver.base import Notifier
 from paramserver.errors import (
     AuthenticationFailed,
     ConnectionLost,

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from paramserver.base.timing import IDLE_TIMEOUT_FRACTION, MIN_IDLE_TIMEOUT
+from paramserver.base import IDLE_TIMEOUT_FRACTION, MIN_IDLE_TIMEOUT
 
 TICKS_PER_IDLE_TIMEOUT = 5
 """The number of liveness checks (ticks) in one idle timeout.

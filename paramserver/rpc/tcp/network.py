@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.config.sections import TlsConfig
+from paramserver.config import TlsConfig
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Handler

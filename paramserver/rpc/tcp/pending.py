@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.base.timing import MIN_TRANSFER_RATE
+from paramserver.base import MIN_TRANSFER_RATE
 from paramserver.errors import BadMessage, ParamserverError
 from paramserver.rpc.wire.frames import Flags, Header
 from paramserver.rpc.wire.messages import Progress

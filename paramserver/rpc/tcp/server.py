@@ -7,8 +7,7 @@ import errno
 import logging
 from pathlib import Path
 
-from paramserver.config.address import is_loopback, join_address
-from paramserver.config.sections import TlsConfig
+from paramserver.config import TlsConfig, is_loopback, join_address
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import BodyProgress, ReceiveBudget, find_stalled

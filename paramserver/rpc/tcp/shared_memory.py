@@ -21,7 +21,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.errors import BadMessage
 from paramserver.rpc.receive_budget import RequestBody
 

@@ -7,7 +7,7 @@ import contextlib
 import socket
 from collections.abc import Iterator
 
-from paramserver.config.address import is_loopback, join_address
+from paramserver.config import is_loopback, join_address
 
 UNIX_SEND_BUFFER = 4 << 20
 """Requested send buffer of a Unix socket, in bytes; the kernel may grant less."""

@@ -22,8 +22,7 @@ import hmac
 import os
 from dataclasses import dataclass
 
-from paramserver.base.identity import secret_file_name
-from paramserver.base.timing import MIN_IDLE_TIMEOUT
+from paramserver.base import MIN_IDLE_TIMEOUT, secret_file_name
 from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.rpc.wire.codec import pack
 from paramserver.rpc.wire.frames import PROTOCOL

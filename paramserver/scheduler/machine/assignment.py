@@ -18,9 +18,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import STRAGGLER_FACTOR
-from paramserver.config.spec.run import Phase
+from paramserver.base import STRAGGLER_FACTOR, PeerId
+from paramserver.config import Phase
 from paramserver.scheduler.machine.instructions import Assign, PermitPull
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import Calibrate, Finished, InitWeights, StepProgress, Work

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.config.spec.run import Phase
+from paramserver.config import Phase
 from paramserver.errors import NotReady, Rejected
 from paramserver.scheduler.machine import assignment
 from paramserver.scheduler.machine.run import Run

@@ -6,7 +6,7 @@ replicated and replayed.
 
 from __future__ import annotations
 
-from paramserver.rpc.wire.registry import message
+from paramserver.rpc import message
 from paramserver.scheduler.messages import (
     BestModelSaved,
     CheckpointDone,

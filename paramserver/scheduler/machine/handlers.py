@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import Phase
+from paramserver.base import PeerId
+from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
 from paramserver.scheduler.machine import assignment, controls
 from paramserver.scheduler.machine.events import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.errors import Evicted, ParamserverError
 from paramserver.scheduler.messages import (
     Ack,

@@ -14,10 +14,8 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, ConfigDict, Field, model_validator, with_config
 
-from paramserver.base.histogram import Count
-from paramserver.base.identity import Consistency
-from paramserver.config.spec.rates import RateValue
-from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
+from paramserver.base import Consistency, Count
+from paramserver.config import MAX_EXAMPLES, RateValue, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.records import MetricSums

@@ -7,7 +7,7 @@ from typing import cast
 
 from pydantic import BaseModel
 
-from paramserver.config.spec.run import Phase
+from paramserver.config import Phase
 from paramserver.scheduler.machine.assignment import stragglers
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import BestWeights, Directive

@@ -16,9 +16,8 @@ from typing import Annotated, Any
 
 from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import Phase, RunSpec
-from paramserver.config.spec.table import MAX_TABLE_MICROBATCHES
+from paramserver.base import PeerId
+from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, RunSpec
 from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.advice import learning_rate_setting
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue

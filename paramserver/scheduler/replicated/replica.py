@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from paramserver.base.clock import Clock
-from paramserver.base.identity import ChainOwner
-from paramserver.base.timing import LONG_POLL_FRACTION
-from paramserver.base.waiting import Notifier
-from paramserver.cluster.chain import Batch, Position, ReplicaRole
-from paramserver.cluster.map_view import MapView
-from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import LONG_POLL_FRACTION, ChainOwner, Clock, Notifier
+from paramserver.cluster import (
+    Batch,
+    LinkMonitor,
+    MapView,
+    Position,
+    ReplicaRole,
+    ReplicationLink,
+    ReplicationSender,
+)
+from paramserver.config import RunSpec
 from paramserver.errors import Moved, NotReady, WrongAttempt
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
-from paramserver.rpc.wire.codec import pack, unpack
+from paramserver.rpc import (
+    ConnectionPool,
+    Handler,
+    Request,
+    Response,
+    collect_handlers,
+    handles,
+    pack,
+    unpack,
+)
 from paramserver.scheduler.replicated.replicated_run import LogEntry, ReplicatedRun
 from paramserver.shard.replication.messages import ReplicateCommands, ReplicateCommandsReply
 

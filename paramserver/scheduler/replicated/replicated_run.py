@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
-from paramserver.config.spec.run import RunSpec
+from paramserver.cluster import Batch, Position, Replica, ReplicaRole
+from paramserver.config import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
-from paramserver.rpc.wire import registry
+from paramserver.rpc import decode, encode
 from paramserver.scheduler.machine.events import Event
 from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import Instruction
@@ -34,7 +34,7 @@ class LogEntry(NamedTuple):
 
     def encode(self) -> tuple[int, int, float, int, bytes]:
         """Return the command as msgpack-compatible values."""
-        return VERSION, self.number, self.at, *registry.encode(self.event)
+        return VERSION, self.number, self.at, *encode(self.event)
 
     @classmethod
     def decode(cls, values: Sequence[Any]) -> LogEntry:
@@ -46,7 +46,7 @@ class LogEntry(NamedTuple):
         version, number, at, kind, meta = values
         if version != VERSION:
             raise BadMessage(f"command {number} has version {version}, expected {VERSION}")
-        event = registry.decode(kind, meta, max_size=len(meta))  # it may embed a large body
+        event = decode(kind, meta, max_size=len(meta))  # it may embed a large body
         if not isinstance(event, Event):
             raise BadMessage(f"command {number} is a {type(event).__name__}, not an event")
         return cls(number, at, event)

@@ -8,11 +8,10 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import EVICTION_TIMEOUT_FRACTION
-from paramserver.cluster.map_view import MapView
+from paramserver.base import EVICTION_TIMEOUT_FRACTION, PeerId
+from paramserver.cluster import MapView
 from paramserver.errors import ParamserverError
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc import ConnectionPool
 from paramserver.scheduler.machine.events import EvictionConfirmed
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.shard.messages import Evict, SliceRef

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.errors import ParamserverError
 from paramserver.scheduler.machine.instructions import Answer
 

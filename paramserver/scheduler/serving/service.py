@@ -10,22 +10,21 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import TypeVar, get_args
 
-from paramserver.base.clock import Clock, PauseAwareClock
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import (
+from paramserver.base import (
     LIVENESS_CHECKS_PER_TIMEOUT,
     LONG_POLL_FRACTION,
     MAX_MISSED_CHECKS,
     PROBE_INTERVAL,
+    Clock,
+    Notifier,
+    PauseAwareClock,
+    PeerId,
 )
-from paramserver.base.waiting import Notifier
-from paramserver.cluster.failure_detector import has_exited
-from paramserver.cluster.map import Member
-from paramserver.cluster.map_view import MapView
+from paramserver.cluster import MapView, Member, has_exited
 from paramserver.cluster.messages import Probe
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import (
+from paramserver.rpc import (
+    ConnectionPool,
     Handler,
     HandlerResult,
     Request,

@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 
 from typing_extensions import TypedDict
 
-from paramserver.base.histogram import Count
-from paramserver.base.wording import pluralize
+from paramserver.base import Count, pluralize
 from paramserver.scheduler.advice import clipping_advice, learning_rate_setting
 from paramserver.scheduler.run_document import EpochEnd, Validation
 from paramserver.scheduler.state.records import MetricSums, NamedMetrics

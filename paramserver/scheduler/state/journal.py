@@ -14,7 +14,7 @@ from typing import Annotated, TypeVar
 
 from pydantic import AfterValidator
 
-from paramserver.config.spec.run import Phase
+from paramserver.config import Phase
 from paramserver.scheduler.run_document import (
     CheckpointEvent,
     EpochEnd,

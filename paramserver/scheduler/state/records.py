@@ -8,9 +8,8 @@ from typing import Annotated
 
 from pydantic import Field, PlainSerializer
 
-from paramserver.base.histogram import Count
-from paramserver.base.spans import Span
-from paramserver.config.spec.run import MAX_METRICS, MetricName
+from paramserver.base import Count, Span
+from paramserver.config import MAX_METRICS, MetricName
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.state.serialization import Peer

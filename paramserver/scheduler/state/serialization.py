@@ -12,8 +12,8 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import PlainSerializer, PlainValidator, TypeAdapter, ValidationError
 
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import PeerId
+from paramserver.config import RunSpec
 from paramserver.errors import InvalidDocument
 
 T = TypeVar("T")

@@ -9,9 +9,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from paramserver.base.histogram import Count, Histogram
-from paramserver.config.spec.rates import RateValue
-from paramserver.config.spec.run import PretrainedLayer
+from paramserver.base import Count, Histogram
+from paramserver.config import PretrainedLayer, RateValue
 from paramserver.scheduler.messages import TimeBreakdown
 from paramserver.scheduler.run_document import TimeBreakdownDocument, TimeDocument
 from paramserver.scheduler.state.journal import Journal

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from paramserver.base.identity import PeerId, stable_name
-from paramserver.base.timing import (
+from paramserver.base import (
     DISCONNECT_GRACE_HEARTBEATS,
     HEARTBEAT_TIMEOUT_FRACTION,
     MIN_DISCONNECT_GRACE,
+    PeerId,
+    stable_name,
 )
 from paramserver.errors import Banned, Evicted
 from paramserver.scheduler.advice import learning_rate_setting, worker_command

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from heapq import heapify, heapreplace
 from typing import NamedTuple
 
-from paramserver.base.spans import Span
+from paramserver.base import Span
 from paramserver.scheduler.messages import Speed
 
 TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005

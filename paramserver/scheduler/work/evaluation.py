@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Literal
 
-from paramserver.base.spans import Span
+from paramserver.base import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.messages import Evaluate
 from paramserver.scheduler.state.records import Assignment, MetricSums, Worker

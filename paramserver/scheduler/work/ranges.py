@@ -19,8 +19,7 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from paramserver.base.histogram import Count
-from paramserver.base.spans import Span
+from paramserver.base import Count, Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.messages import AssignedRange, SyncProgress, TrainRange
 from paramserver.scheduler.state.records import Assignment, MetricSums, Worker

@@ -6,7 +6,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from paramserver.base.identity import PeerId
+from paramserver.base import PeerId
 from paramserver.scheduler.state.serialization import Peer
 
 

@@ -13,10 +13,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
 
-from paramserver.base.identity import PeerId
-from paramserver.base.spans import Span
-from paramserver.base.timing import report_interval
-from paramserver.config.spec.window import Window
+from paramserver.base import PeerId, Span, report_interval
+from paramserver.config import Window
 from paramserver.errors import BadMessage
 from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.messages import AssignedWindow, Speed, StepPlan

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.slicing import ITEMSIZE
+from paramserver.base import Floats
+from paramserver.config import ITEMSIZE
 from paramserver.errors import BadMessage, OutOfMemory, ShadowLost
-from paramserver.rpc.requests import HandlerResult, Response, await_response
+from paramserver.rpc import HandlerResult, Response, await_response
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression.slices import fits_event_loop
 from paramserver.shard.messages import Pull, PullReply, SliceVersion

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import xxhash
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import RESERVED_COPIES
+from paramserver.base import Floats
+from paramserver.config import RESERVED_COPIES
 from paramserver.errors import NonFinite, ShadowLost
 from paramserver.shard.compression.slices import Bytes, SliceCodec
 from paramserver_kernels.codec import REFERENCE, CodecRunner

@@ -14,8 +14,8 @@ from itertools import accumulate
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import Floats, aligned
+from paramserver.config import TableSpec
 from paramserver.errors import BadMessage, NonFinite
 from paramserver_kernels.codec import REFERENCE, Codec, CodecRunner
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite

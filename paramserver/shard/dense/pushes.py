@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.rows import Rows
+from paramserver.base import Floats, PeerId
+from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops

@@ -15,20 +15,19 @@ import math
 from collections.abc import Sequence
 from typing import cast
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
-from paramserver.base.spans import Span
-from paramserver.config.spec.clipping import clip_factor, global_norm
-from paramserver.config.spec.groups import (
+from paramserver.base import Floats, PeerId, Span
+from paramserver.config import (
     Groups,
+    Rows,
     check_groups,
     check_unused,
+    clip_factor,
     first_difference,
+    global_norm,
+    is_subtree,
     local_groups,
     local_ranges,
 )
-from paramserver.config.spec.reduction import is_subtree
-from paramserver.config.spec.rows import Rows
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops

@@ -19,12 +19,8 @@ from typing import cast
 
 import numpy as np
 
-from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.spans import Span
-from paramserver.config.spec.groups import Groups, Ranges, intersection
-from paramserver.config.spec.reduction import parent
-from paramserver.config.spec.rows import Rows, add_blocks
-from paramserver.config.spec.table import Combine
+from paramserver.base import Doubles, Floats, Span
+from paramserver.config import Combine, Groups, Ranges, Rows, add_blocks, intersection, parent
 from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import BufferPool
 

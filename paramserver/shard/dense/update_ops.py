@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from paramserver.base.arrays import Doubles, Floats
-from paramserver.config.spec.groups import Groups, ParameterGroup, Ranges, complement, intersection
-from paramserver.config.spec.rows import Rows
+from paramserver.base import Doubles, Floats
+from paramserver.config import Groups, ParameterGroup, Ranges, Rows, complement, intersection
 from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import Average, CheckBounded, Copy, Op, Updates
 from paramserver.shard.rows.update import RowGradients, RowUpdate

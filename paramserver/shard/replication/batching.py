@@ -6,9 +6,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from paramserver.base.arrays import Floats
-from paramserver.base.clock import Clock
-from paramserver.cluster.chain import Batch
+from paramserver.base import Clock, Floats
+from paramserver.cluster import Batch
 from paramserver.errors import ParamserverError
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.jobs import Job

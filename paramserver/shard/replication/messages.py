@@ -7,8 +7,8 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, Strict
 
-from paramserver.base.identity import ChainOwner
-from paramserver.rpc.wire.registry import Count, RequestMessage, message
+from paramserver.base import ChainOwner
+from paramserver.rpc import Count, RequestMessage, message
 from paramserver.shard.messages import Magnitude, Name
 
 SNAPSHOT_ROWS = -1

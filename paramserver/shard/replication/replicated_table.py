@@ -8,12 +8,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
 
-from paramserver.base.arrays import Floats
-from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Batch, Position, ReplicaRole
-from paramserver.cluster.map import TableEntry
-from paramserver.config.spec.rows import RowBlock, read_blocks
+from paramserver.base import Clock, Floats, PeerId
+from paramserver.cluster import Batch, Position, ReplicaRole, TableEntry
+from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
 from paramserver.shard.memory import Recycler, copy_array
 from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows

@@ -12,14 +12,26 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.base.clock import Clock
-from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, POLL_INTERVAL
-from paramserver.cluster.chain import CatchUpStatus, Position, Replica
-from paramserver.cluster.map import ClusterMap, positions_of
-from paramserver.cluster.map_view import MapView
-from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
+from paramserver.base import (
+    LONG_POLL_FRACTION,
+    MAX_FAILED_TRANSFERS,
+    POLL_INTERVAL,
+    ChainOwner,
+    Clock,
+    Floats,
+    PeerId,
+)
+from paramserver.cluster import (
+    CatchUpStatus,
+    ClusterMap,
+    LinkMonitor,
+    MapView,
+    Position,
+    Replica,
+    ReplicationLink,
+    ReplicationSender,
+    positions_of,
+)
 from paramserver.errors import (
     NotReady,
     OutOfMemory,
@@ -28,8 +40,8 @@ from paramserver.errors import (
     UnknownTable,
     WrongAttempt,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import (
+from paramserver.rpc import (
+    ConnectionPool,
     Handler,
     HandlerResult,
     Request,

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import Floats
+from paramserver.config import TableSpec
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.compression.slices import SliceCodec
 from paramserver.shard.memory import allocate, allocate_resident

@@ -13,8 +13,7 @@ from itertools import islice
 
 import numpy as np
 
-from paramserver.config.spec.rows import KEY_BYTES, RowBlock, merge_blocks
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import KEY_BYTES, RowBlock, TableSpec, merge_blocks
 from paramserver.errors import BadMessage, Rejected
 from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, RowsBatch
 from paramserver.shard.rows.partition import LoggedUpdate, RowMemory, RowPartition, RowSnapshot

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Position, Replica, ReplicaRole
+from paramserver.base import Floats, PeerId
+from paramserver.cluster import Position, Replica, ReplicaRole
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.replication.messages import DedupEntry, EntryKind, SliceBatch
 from paramserver.shard.replication.rows import IncomingRows

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import numpy as np
 import xxhash
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import Floats
+from paramserver.config import TableSpec
 from paramserver.shard.replication.messages import OuterStep
 
 CHUNK_SIZE = 1 << 15

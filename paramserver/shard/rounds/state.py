@@ -10,8 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
+from paramserver.base import Floats, PeerId
 from paramserver.errors import NonFinite, ParamserverError, Rejected
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.memory import allocate, allocate_resident, copy_array

@@ -15,7 +15,7 @@ import secrets
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.config.spec.rows import Keys
+from paramserver.config import Keys
 
 Slots = npt.NDArray[np.intp]
 

@@ -11,7 +11,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.rpc.wire.registry import Count, RequestMessage, message
+from paramserver.rpc import Count, RequestMessage, message
 from paramserver.shard.messages import SliceRef, SnapshotId
 
 Key = Annotated[int, Field(ge=0, lt=1 << 64)]

@@ -11,9 +11,8 @@ import math
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.rates import rate_at
-from paramserver.config.spec.rows import Keys, RowBlock, RowsSpec, initial_rows
+from paramserver.base import Floats
+from paramserver.config import Keys, RowBlock, RowsSpec, initial_rows, rate_at
 
 _F = np.float32
 

@@ -15,9 +15,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.rows import Keys, RowBlock, RowsSpec, merge_blocks
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import Floats
+from paramserver.config import Keys, RowBlock, RowsSpec, TableSpec, merge_blocks
 from paramserver.errors import ShardFull
 from paramserver.shard.rows.index import Slots
 from paramserver.shard.rows.store import Mask, RowStore, is_absent

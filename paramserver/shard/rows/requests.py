@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paramserver.config.spec.rows import KEY_BYTES, Rows, read_blocks
+from paramserver.config import KEY_BYTES, Rows, read_blocks
 from paramserver.errors import BadMessage, NonFinite, Rejected, StepNotOpen
 from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 from paramserver.shard.rows.update import read_rows, split_rows

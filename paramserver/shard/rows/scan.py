@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 
 import numpy as np
 
-from paramserver.config.spec.rows import KEY_BYTES, Keys, RowBlock
+from paramserver.config import KEY_BYTES, Keys, RowBlock
 from paramserver.shard.rows.partition import RowSnapshot
 
 CHUNK_BYTES = 2 << 20

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from paramserver.config.spec.rows import KEY_BYTES, MAX_PUSH_BYTES, Keys, RowBlock
+from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES, Keys, RowBlock
 from paramserver.errors import BadMessage, NotReady
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc import Handler, Request, Response, collect_handlers, handles
 from paramserver.shard.rows.messages import (
     CountRows,
     CountRowsReply,

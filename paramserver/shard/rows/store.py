@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.rows import KEY_BYTES, Keys, RowBlock, put_rows
+from paramserver.base import Floats
+from paramserver.config import KEY_BYTES, Keys, RowBlock, put_rows
 from paramserver.errors import OutOfMemory
 from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
 

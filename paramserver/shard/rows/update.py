@@ -12,15 +12,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.rates import rate_at
-from paramserver.config.spec.rows import (
+from paramserver.base import Floats
+from paramserver.config import (
     Keys,
     RowBlock,
     Rows,
     RowsSpec,
     initial_rows,
     put_rows,
+    rate_at,
     slice_offsets,
 )
 from paramserver.errors import BadMessage

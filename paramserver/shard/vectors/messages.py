@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.rpc.wire.registry import Count, RequestMessage, message
+from paramserver.rpc import Count, RequestMessage, message
 from paramserver.shard.messages import SliceRef
 
 MAX_SUMMANDS = 1024

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.errors import (
     BadMessage,
     NonFinite,

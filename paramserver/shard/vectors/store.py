@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver.errors import Rejected, StaleSequence
-from paramserver.rpc.wire.frames import Limits
+from paramserver.rpc import Limits
 from paramserver.shard.replication.messages import VectorInfo, VectorsState
 
 WEIGHTS, GRADIENT = 0, 1

@@ -8,17 +8,18 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.files import content_hash
-from paramserver.base.timing import (
+from paramserver.base import (
     MAX_FAILED_TRANSFERS,
     POLL_INTERVAL,
     PROBE_TIMEOUT,
+    Backoff,
+    PauseAwareClock,
+    content_hash,
+    gather_or_cancel,
 )
-from paramserver.base.waiting import Backoff, gather_or_cancel
-from paramserver.config.spec.run import RunSpec
+from paramserver.config import RunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
-from paramserver.rpc.pool import ConnectionPool
+from paramserver.rpc import ConnectionPool
 from paramserver.training.blobs.messages import (
     CHUNK_SIZE,
     Chunk,

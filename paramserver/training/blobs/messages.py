@@ -6,7 +6,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.rpc import RequestMessage, message
 
 CHUNK_SIZE = 1 << 20
 """Maximum bytes per request, which bounds a relay's memory and what a broken connection wastes."""

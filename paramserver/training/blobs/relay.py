@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paramserver.base.waiting import Notifier
-from paramserver.cluster.map_view import MapView
+from paramserver.base import Notifier
+from paramserver.cluster import MapView
 from paramserver.errors import BadMessage, BlobUnavailable, NotReady, UnknownTable
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
+from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
     MAX_PENDING_CHUNKS,
     AwaitWantedChunks,

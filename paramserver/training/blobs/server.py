@@ -10,16 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.base.timing import (
-    LONG_POLL_FRACTION,
-    MAX_FAILED_TRANSFERS,
-    MIN_RETRY_DELAY,
-)
-from paramserver.base.waiting import Backoff
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
+from paramserver.config import RunSpec
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, Unsupported
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc import ConnectionPool, Handler, Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
     MAX_BLOB_SIZE,
     MAX_PENDING_CHUNKS,

@@ -12,13 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.files import open_atomic
-from paramserver.base.identity import new_identity
-from paramserver.base.waiting import Backoff, gather_or_cancel
-from paramserver.base.wording import echo
-from paramserver.cluster.coordination.connecting import connect_observer
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.config.sections import ClusterConfig
+from paramserver.base import Backoff, echo, gather_or_cancel, new_identity, open_atomic
+from paramserver.cluster import Coordinator, connect_observer
+from paramserver.config import ClusterConfig
 from paramserver.errors import (
     AuthenticationFailed,
     BlobUnavailable,
@@ -29,10 +25,7 @@ from paramserver.errors import (
     UserError,
     VersionMismatch,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.wire.handshake import Identity
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork
 from paramserver.training.detached.messages import (
     MAX_PART_BYTES,
     DeleteStoredRun,

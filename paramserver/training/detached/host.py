@@ -8,12 +8,10 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.waiting import Notifier
-from paramserver.checkpoint.storage.directory import Directory
-from paramserver.checkpoint.tables.calls import StorageCalls
+from paramserver.base import POLL_INTERVAL, Notifier
+from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
-from paramserver.rpc.requests import Request, Response, collect_handlers, handles
+from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.context import PeerContext
 from paramserver.training.detached.messages import (
     DeleteStoredRun,

@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.checkpoint.messages import RunName
-from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.rpc import RequestMessage, message
 
 MAX_PART_BYTES = 64 << 20
 MAX_LISTED_RUNS = 200

@@ -32,12 +32,16 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
-from paramserver.base.files import content_hash
+from paramserver.base import content_hash
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    STORED_SUFFIX,
+    Directory,
+    RunSlices,
+    attempt_and_step,
+)
 from paramserver.checkpoint.messages import RunName
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, STORED_SUFFIX, attempt_and_step
-from paramserver.checkpoint.storage.directory import Directory
-from paramserver.checkpoint.tables.runs import RunSlices
-from paramserver.config.spec.models import FrozenModel
+from paramserver.config import FrozenModel
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
 from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Tenure
 

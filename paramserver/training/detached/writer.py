@@ -13,10 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.files import open_atomic
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
+from paramserver.base import PauseAwareClock, cancel_and_wait, open_atomic
+from paramserver.checkpoint import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
 from paramserver.errors import LockLost, NotReady, ParamserverError, StorageFailed, TryAgain
 from paramserver.training.context import PeerContext
 from paramserver.training.detached.messages import Part

@@ -13,10 +13,8 @@ import os
 import shutil
 from pathlib import Path
 
-from paramserver.base.files import open_atomic
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import Checkpoint
-from paramserver.checkpoint.tensors import read_json_metadata
+from paramserver.base import echo, open_atomic
+from paramserver.checkpoint import Checkpoint, read_json_metadata
 from paramserver.errors import NotReady
 
 BEST_FILE = "best.safetensors"

@@ -8,7 +8,7 @@ import os
 import shlex
 from pathlib import Path
 
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, Checkpoint
+from paramserver.checkpoint import CHECKPOINTS_DIR, MODEL_FILE, Checkpoint
 from paramserver.errors import UserError
 from paramserver.training.result import RESULT_FILE
 

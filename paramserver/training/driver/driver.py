@@ -8,16 +8,18 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from pathlib import Path
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import PROBE_TIMEOUT
-from paramserver.base.waiting import root_cause
-from paramserver.base.wording import describe_shortfall, echo, pluralize
-from paramserver.client.retry import SCHEDULER_UNAVAILABLE
-from paramserver.cluster.coordination.coordinator import MemberInfo
-from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS
-from paramserver.cluster.map import STARVED
+from paramserver.base import (
+    PROBE_TIMEOUT,
+    PauseAwareClock,
+    describe_shortfall,
+    echo,
+    pluralize,
+    root_cause,
+)
+from paramserver.client import SCHEDULER_UNAVAILABLE
+from paramserver.cluster import MAX_QUEUED_RUNS, STARVED, MemberInfo
 from paramserver.cluster.messages import Probe
-from paramserver.config.spec.run import RunSpec
+from paramserver.config import RunSpec
 from paramserver.errors import (
     BadVersion,
     ParamserverError,
@@ -29,10 +31,8 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.scheduler.advice import microbatches_setting
+from paramserver.scheduler import EVAL_RANGE_SIZE, RunDocument, epoch_ends, microbatches_setting
 from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
-from paramserver.scheduler.run_document import RunDocument, epoch_ends
-from paramserver.scheduler.work.evaluation import EVAL_RANGE_SIZE
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import BEST_FILE

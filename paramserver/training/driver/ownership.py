@@ -24,13 +24,10 @@ import asyncio
 import logging
 from pathlib import Path
 
-from paramserver.base.timing import MAX_RETRY_DELAY
-from paramserver.client.retry import SCHEDULER_UNAVAILABLE
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.documents import Document
-from paramserver.cluster.coordination.records import Records
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.untrusted import parse_strict
+from paramserver.base import MAX_RETRY_DELAY
+from paramserver.client import SCHEDULER_UNAVAILABLE
+from paramserver.cluster import Coordinator, Document, Records
+from paramserver.config import RunSpec, parse_strict
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
 from paramserver.scheduler.messages import AwaitDirective
 from paramserver.training.context import PeerContext

@@ -11,20 +11,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.checkpoint.runs.files import (
+from paramserver.base import Floats, aligned
+from paramserver.checkpoint import (
     CHECKPOINTS_DIR,
     MODEL_FILE,
     Checkpoint,
+    MappedRows,
+    RowSource,
     StoredSlices,
+    TableState,
     list_checkpoints,
     next_attempt,
 )
-from paramserver.checkpoint.runs.row_transfer import RowSource
-from paramserver.checkpoint.runs.snapshots import TableState
-from paramserver.config.spec.run import RunSpec
-from paramserver.config.spec.table import TableSpec
+from paramserver.config import RunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.task import Task
 

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
+from paramserver.base import echo
+from paramserver.checkpoint import CHECKPOINTS_DIR, list_checkpoints, load_latest
 from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, Resume

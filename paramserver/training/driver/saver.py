@@ -12,30 +12,29 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.arrays import Floats
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import MIN_RETRY_DELAY
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.rows import dense_part
-from paramserver.checkpoint.runs.checkpointer import Checkpointer, Snapshot
-from paramserver.checkpoint.runs.files import (
+from paramserver.base import MIN_RETRY_DELAY, Floats, PauseAwareClock, cancel_and_wait
+from paramserver.checkpoint import (
     CHECKPOINTS_DIR,
     MODEL_FILE,
     STORED_SUFFIX,
     Checkpoint,
+    Checkpointer,
+    PinnedRows,
+    Snapshot,
+    SnapshotClient,
     StoredSlices,
+    TableState,
     attempt_and_step,
     checkpoint_name,
+    dense_part,
     list_checkpoints,
     load,
     step_of,
     write,
+    write_rows,
 )
-from paramserver.checkpoint.runs.row_state import write_rows
-from paramserver.checkpoint.runs.row_transfer import PinnedRows
-from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
-from paramserver.client.results import PulledTable
-from paramserver.config.spec.run import RunSpec
+from paramserver.client import PulledTable
+from paramserver.config import RunSpec
 from paramserver.errors import (
     BadCheckpoint,
     Moved,

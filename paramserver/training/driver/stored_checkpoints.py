@@ -17,7 +17,14 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from paramserver.base.arrays import Floats, aligned
+from paramserver.base import Floats, aligned
+from paramserver.checkpoint import (
+    MAX_ABANDONED,
+    CheckpointId,
+    Primaries,
+    StoredSlices,
+    attempt_and_step,
+)
 from paramserver.checkpoint.messages import (
     Acknowledged,
     CheckSlices,
@@ -26,15 +33,10 @@ from paramserver.checkpoint.messages import (
     ReadStoredWeights,
     WriteSlices,
 )
-from paramserver.checkpoint.runs.files import StoredSlices, attempt_and_step
-from paramserver.checkpoint.tables.checkpointer import MAX_ABANDONED
-from paramserver.checkpoint.tables.primaries import Primaries
-from paramserver.checkpoint.tables.runs import CheckpointId
-from paramserver.client.retry import Deadline
-from paramserver.client.routing import GroupCall
-from paramserver.config.spec.run import RunSpec
+from paramserver.client import Deadline, GroupCall
+from paramserver.config import RunSpec
 from paramserver.errors import NotReady, OutOfMemory, Rejected, StorageFailed
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 from paramserver.training.context import PeerContext, run_router
 
 

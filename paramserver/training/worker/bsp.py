@@ -36,16 +36,20 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
-from paramserver.base.timing import MIN_RETRY_DELAY
-from paramserver.base.waiting import precise_clock
-from paramserver.client.steps import PartialSum
-from paramserver.config.spec.groups import MAX_UNUSED_RANGES, Groups, first_difference, intersection
-from paramserver.config.spec.reduction import children, subtrees
-from paramserver.config.spec.rows import Rows, add_blocks
-from paramserver.config.spec.run import OVERFLOW_LOSS
-from paramserver.config.spec.window import Window
+from paramserver.base import MIN_RETRY_DELAY, Floats, Span, aligned, precise_clock
+from paramserver.client import PartialSum
+from paramserver.config import (
+    MAX_UNUSED_RANGES,
+    OVERFLOW_LOSS,
+    Groups,
+    Rows,
+    Window,
+    add_blocks,
+    children,
+    first_difference,
+    intersection,
+    subtrees,
+)
 from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
 from paramserver.scheduler.messages import (
     AssignedWindow,
@@ -54,7 +58,7 @@ from paramserver.scheduler.messages import (
     StepPlan,
     StepProgress,
 )
-from paramserver.shard.compression.slices import Encoded
+from paramserver.shard import Encoded
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.compute_thread import Examples
 from paramserver.training.worker.rows import StepPassed

@@ -10,13 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Literal, NamedTuple, TypeVar, cast
 
-from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
-from paramserver.client.table import TableClient
-from paramserver.config.spec.rows import Rows
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import Floats, Span
+from paramserver.client import TableClient
+from paramserver.config import Rows, RunSpec
 from paramserver.errors import UserError
-from paramserver.scheduler.work.evaluation import Split
+from paramserver.scheduler import Split
 from paramserver.training.task import (
     FULL_BATCH,
     CheckedCompute,

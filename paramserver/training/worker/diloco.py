@@ -34,16 +34,21 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
-from paramserver.base.timing import MIN_REPORT_INTERVAL, report_interval
-from paramserver.base.waiting import Notifier, root_cause
-from paramserver.client.results import PulledTable
-from paramserver.config.spec.run import MAX_STEPS_PER_CALL
+from paramserver.base import (
+    MIN_REPORT_INTERVAL,
+    Floats,
+    Notifier,
+    Span,
+    aligned,
+    report_interval,
+    root_cause,
+)
+from paramserver.client import PulledTable
+from paramserver.config import MAX_STEPS_PER_CALL
 from paramserver.errors import NonFinite
+from paramserver.scheduler import MAX_RESERVED
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
-from paramserver.scheduler.work.ranges import MAX_RESERVED
-from paramserver.shard.compression.slices import Encoded
+from paramserver.shard import Encoded
 from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult
 from paramserver.training.worker.local_weights import LocalWeights

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from paramserver.base.arrays import Floats
-from paramserver.base.spans import Span
+from paramserver.base import Floats, Span
 from paramserver.training.task import StepResult
 from paramserver.training.worker.prefetch import WeightPrefetcher
 

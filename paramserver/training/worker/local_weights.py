@@ -6,9 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import Floats, Span, aligned
+from paramserver.config import TableSpec
 from paramserver.errors import NonFinite
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import ComputeThread

@@ -8,11 +8,10 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import cast
 
-from paramserver.base.spans import Span
-from paramserver.base.timing import LEAVE_TIMEOUT
-from paramserver.base.waiting import Backoff, precise_clock, root_cause
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import LEAVE_TIMEOUT, Backoff, Span, precise_clock, root_cause
+from paramserver.config import RunSpec
 from paramserver.errors import Evicted, NonFinite, ParamserverError, ShardFull, TryAgain
+from paramserver.scheduler import Split
 from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,
@@ -22,7 +21,6 @@ from paramserver.scheduler.messages import (
     StepPlan,
     TrainRange,
 )
-from paramserver.scheduler.work.evaluation import Split
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer

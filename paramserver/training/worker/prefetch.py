@@ -7,9 +7,9 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from paramserver.base.arrays import Floats
-from paramserver.client.results import PulledTable
-from paramserver.config.spec.table import TableSpec
+from paramserver.base import Floats
+from paramserver.client import PulledTable
+from paramserver.config import TableSpec
 from paramserver.errors import ParamserverError
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable

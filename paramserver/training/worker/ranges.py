@@ -17,14 +17,12 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.client.results import PushResult
-from paramserver.config.spec.rows import Rows
+from paramserver.base import Floats, Span, aligned, cancel_and_wait
+from paramserver.client import PushResult
+from paramserver.config import Rows
 from paramserver.errors import DeadlineExceeded, NonFinite
 from paramserver.scheduler.messages import Ack, RangeDone, TrainRange
-from paramserver.shard.compression.slices import Encoded
+from paramserver.shard import Encoded
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import Examples
 from paramserver.training.worker.downpour import Downpour

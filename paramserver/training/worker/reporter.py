@@ -9,11 +9,9 @@ from dataclasses import dataclass, field, replace
 from operator import add
 from typing import TypeVar
 
-from paramserver.base.clock import PauseAwareClock
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import MIN_RETRY_DELAY
-from paramserver.client.results import PushResult
-from paramserver.config.spec.run import RunSpec
+from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId
+from paramserver.client import PushResult
+from paramserver.config import RunSpec
 from paramserver.errors import (
     Moved,
     NotReady,
@@ -23,8 +21,7 @@ from paramserver.errors import (
     Unsupported,
     WrongAttempt,
 )
-from paramserver.rpc.pool import ConnectionPool
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.scheduler.messages import (
     Ack,
     Heartbeat,

@@ -8,17 +8,17 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from paramserver.config.spec.groups import (
+from paramserver.config import (
     MAX_WEIGHT,
     BoundedGroups,
     BoundedRanges,
     Groups,
     ParameterGroup,
     Ranges,
+    RunSpec,
     check_groups,
     check_unused,
 )
-from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
 from paramserver.training.task import StepResult
 

@@ -11,11 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 
-from paramserver.base.identity import PeerId
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.waiting import Backoff, Notifier, cancel_and_wait
-from paramserver.cluster.map import RunEntry
-from paramserver.config.spec.run import RECIPE_TASK, RunSpec, WorkerScope
+from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_and_wait
+from paramserver.cluster import RunEntry
+from paramserver.config import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.context import PeerContext, run_router

@@ -11,19 +11,18 @@ from typing import TypeVar
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.client.table import TableClient
-from paramserver.config.spec.rows import (
+from paramserver.base import POLL_INTERVAL, Floats
+from paramserver.client import TableClient
+from paramserver.config import (
     Ids,
     Keys,
     RowBlock,
     Rows,
+    TableSpec,
     coalesce,
     distinct_keys,
     put_rows,
 )
-from paramserver.config.spec.table import TableSpec
 from paramserver.errors import TryAgain, UserError
 from paramserver.training.task import RowGradient
 from paramserver_kernels.engine.magnitude import is_finite

@@ -8,21 +8,18 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
-from paramserver.client.results import PulledTable
-from paramserver.client.routing import GroupCall
-from paramserver.client.steps import PartialSum, StepOutcome, StepPush
-from paramserver.client.table import TableClient
-from paramserver.config.spec.groups import Groups
-from paramserver.errors import BadMessage, ShadowLost
-from paramserver.shard.compression.shadows import NO_SHADOW
-from paramserver.shard.compression.slices import (
-    Bytes,
-    Encoded,
-    ErrorFeedback,
-    SliceCodec,
-    fits_event_loop,
+from paramserver.base import Floats
+from paramserver.client import (
+    GroupCall,
+    PartialSum,
+    PulledTable,
+    StepOutcome,
+    StepPush,
+    TableClient,
 )
+from paramserver.config import Groups
+from paramserver.errors import BadMessage, ShadowLost
+from paramserver.shard import NO_SHADOW, Bytes, Encoded, ErrorFeedback, SliceCodec, fits_event_loop
 from paramserver.shard.messages import Pull, PullReply
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.config.spec.run import RunSpec
+from paramserver.config import RunSpec
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import Reporter

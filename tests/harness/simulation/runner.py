@@ -171,6 +171,7 @@ def unwind(loop: SimulatedLoop) -> None:
             await asyncio.wait(pending, timeout=1.0)
 
     loop.violations = deque(maxlen=0)  # ignore errors during cleanup
+    loop.max_callbacks += loop.callbacks  # a livelock has used up the first allowance
     loop.run_until_complete(cancel_all())
 
 

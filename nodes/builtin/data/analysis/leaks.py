@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 MIN_ROWS = 30
 MIN_DEPENDENCE = 0.98

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from nodes.builtin.data.analysis.leaks import Leak
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 QUANTILES = {"min": 0.0, "1%": 0.01, "25%": 0.25, "50%": 0.5, "75%": 0.75, "99%": 0.99, "max": 1.0}
 BINS = 12

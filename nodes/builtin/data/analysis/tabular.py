@@ -28,9 +28,8 @@ from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.selection import choose_features, find_column
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
-from paramserver.base.arrays import Doubles
-from paramserver.base.wording import pluralize
+from nodes.run import Progress
+from paramserver.base import Doubles, pluralize
 
 SAMPLE_ROWS = 50_000
 TOP_VALUES = 5

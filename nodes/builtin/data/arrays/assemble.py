@@ -18,7 +18,7 @@ from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
+from nodes.run import Progress
 
 
 @dataclass(frozen=True, eq=False)

@@ -20,7 +20,7 @@ from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_
 from nodes.builtin.data.pipeline.scaling import chunks
 from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
 from nodes.errors import DataError
-from paramserver.base.wording import echo
+from paramserver.base import echo
 
 TRAIN, TEST, VALIDATION = "", "_test", "_validation"
 """The split ids: the suffixes of the canonical array names x, x_test and x_validation."""

@@ -25,7 +25,7 @@ from nodes.builtin.data.readers.in_memory import infer_objects
 from nodes.builtin.data.readers.numpy_files import read_npy
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 
 PREFERRED_SPLITS = (npz.TEST, npz.TRAIN)
 """A file's test split is used if it has one, otherwise its only or training arrays."""

@@ -19,8 +19,8 @@ import numpy.typing as npt
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.encoded import Encoded, IdBatch, Rows, Sparse, take
 from nodes.builtin.data.pipeline.scaling import Transform
-from paramserver.base.arrays import Floats
-from paramserver.checkpoint.tensors import Tensors
+from paramserver.base import Floats
+from paramserver.checkpoint import Tensors
 
 
 @dataclass(frozen=True, eq=False)

@@ -15,12 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.encoded import offsets
-from nodes.run.sampling import (
-    BLOCK_ORDER_STREAM,
-    EPOCH_STREAM,
-    sample_with_replacement,
-    shuffle,
-)
+from nodes.run import BLOCK_ORDER_STREAM, EPOCH_STREAM, sample_with_replacement, shuffle
 
 MIN_WINDOW_ROWS = 2048
 MAX_WINDOW_BLOCKS = 16

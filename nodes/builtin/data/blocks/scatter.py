@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.encoded import Encoded, Sparse, offsets
-from nodes.run.sampling import SCATTER_STREAM, shuffle
+from nodes.run import SCATTER_STREAM, shuffle
 
 PIECE_BYTES = 2 << 20
 """A run is written in pieces, because touching fresh memory costs more than copying."""

@@ -14,7 +14,7 @@ from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.builtin.data.encoded import Features, IdBatch, Labels
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 
 READ_AHEAD = 2
 """The number of blocks to prefetch when rows are read in order."""

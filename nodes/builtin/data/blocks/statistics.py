@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from nodes.builtin.data.blocks.manifest import TargetSummary
 from nodes.builtin.data.pipeline.scaling import TargetScale
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 
 @dataclass(frozen=True, eq=False)

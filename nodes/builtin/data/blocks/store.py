@@ -17,8 +17,8 @@ from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.cache import Cache, Reservation
 from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
 from nodes.errors import DataError
-from paramserver.base.files import content_hash
-from paramserver.checkpoint.tensors import view_tensors
+from paramserver.base import content_hash
+from paramserver.checkpoint import view_tensors
 from paramserver_kernels.device.cache import write_atomic
 
 MANIFEST_FILE = "manifest.json"

@@ -11,8 +11,8 @@ import numpy.typing as npt
 from nodes.builtin.data.config import AugmentConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.errors import DataError
-from nodes.run.sampling import AUGMENTATION_STREAM, example_words
-from paramserver.base.arrays import Doubles, Floats
+from nodes.run import AUGMENTATION_STREAM, example_words
+from paramserver.base import Doubles, Floats
 
 
 def with_augmentation(dataset: Dataset, config: AugmentConfig) -> Dataset:

@@ -17,8 +17,7 @@ from typing import IO, Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.extras import import_optional
-from paramserver.base.files import open_file
+from paramserver.base import import_optional, open_file
 
 FORMATS = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "AVIF", "PPM")
 """The formats that Pillow may open. Some others run external programs, such as Ghostscript for EPS."""

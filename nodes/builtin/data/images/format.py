@@ -29,7 +29,7 @@ from nodes.builtin.data.pipeline.config import (
     StepConfig,
 )
 from nodes.builtin.data.pipeline.scaling import Transform
-from paramserver.config.sections import Section
+from paramserver.config import Section
 
 MAX_THREADS = 8
 """Each thread holds one decoded image at its full size."""

@@ -26,8 +26,8 @@ from nodes.builtin.data.preparation.splitting import SPLIT_CODES, TRAIN, Splitte
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
-from paramserver.base.wording import echo, pluralize
+from nodes.run import Progress
+from paramserver.base import echo, pluralize
 
 Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
 """The indices [rows] of some files, and their pixels [rows, features]."""

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from nodes.errors import DataError
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import echo, pluralize
 
 MAX_LISTED_FILES = 100
 

@@ -14,7 +14,7 @@ from nodes.builtin.data.images.decoding import (
     check_pixel_count,
     open_encoded,
 )
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 
 CONTAINERS = "mov,matroska,avi,mpeg,mpegts,mpegvideo,ogg,asf,flv,gif"
 """The demuxers that FFmpeg may use. Others, such as playlists, open further files or URLs."""

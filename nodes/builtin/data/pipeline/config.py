@@ -15,8 +15,7 @@ from pydantic import (
 )
 
 from nodes.errors import DataError
-from paramserver.config.error_messages import format_first_error
-from paramserver.config.sections import Section, Text, field_error
+from paramserver.config import Section, Text, field_error, format_first_error
 
 StepType = Literal[
     "cast", "drop", "impute", "log", "clip", "standardize", "min_max", "robust_scale", "quantile",

@@ -15,7 +15,7 @@ from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE
 from nodes.builtin.data.pipeline.operations.numbers import is_constant
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Value
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 Scaling = bool | Literal["min_max"]
 

@@ -44,9 +44,8 @@ from nodes.builtin.data.pipeline.values import (
 )
 from nodes.builtin.data.schema import IdSchema
 from nodes.errors import DataError
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import format_columns, pluralize
-from paramserver.config.sections import Section
+from paramserver.base import Floats, format_columns, pluralize
+from paramserver.config import Section
 
 MAX_WIDTH = 1 << 24
 """The most features of a pipeline."""

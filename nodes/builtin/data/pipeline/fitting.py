@@ -34,7 +34,7 @@ from nodes.builtin.data.pipeline.operations import (
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.values import FEATURE_KINDS, Kind, Strings, Value, ValueCounts
 from nodes.errors import DataError
-from paramserver.base.wording import did_you_mean
+from paramserver.base import did_you_mean
 
 ID_SAMPLE_ROWS = 1000
 """The rows of a text or category by which its default steps in a sparse model are chosen."""

@@ -28,8 +28,7 @@ from nodes.builtin.data.readers.tabular.cells import (
     parse_dates,
     swap_day_and_month,
 )
-from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.wording import pluralize
+from paramserver.base import Doubles, Floats, pluralize
 
 FEW_VALUES = 20
 """Up to this many distinct values are never identifiers, free text or malformed numbers."""

@@ -25,8 +25,8 @@ from nodes.builtin.data.pipeline.values import (
 )
 from nodes.builtin.data.readers.tabular import cells
 from nodes.errors import DataError
-from paramserver.base.arrays import Doubles
-from paramserver.config.sections import Section
+from paramserver.base import Doubles
+from paramserver.config import Section
 
 MAX_QUOTED_LENGTH = 60
 _ROUNDED_INTEGER = r"^-?[1-9](\.\d+)?[eE]\+1[5-9]$"

@@ -19,7 +19,7 @@ from pydantic import PlainSerializer, PlainValidator
 
 from nodes.builtin.data.config import Standardize
 from nodes.builtin.data.encoded import RawFeatures
-from paramserver.base.arrays import Doubles, Floats
+from paramserver.base import Doubles, Floats
 
 CHUNK_VALUES = 1 << 17
 """Values processed at a time, to avoid a float64 copy of a whole array."""

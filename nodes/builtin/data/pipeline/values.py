@@ -14,8 +14,7 @@ from nodes.builtin.data.encoded import Mask, offsets
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.errors import DataError
-from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.wording import pluralize
+from paramserver.base import Doubles, Floats, pluralize
 
 InputKind = Literal["number", "category", "id", "text", "date", "tokens", "list", "sparse", "image"]
 Kind = Literal[InputKind, "feature", "dense features", "sparse features", "ids"]

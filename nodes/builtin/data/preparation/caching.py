@@ -19,8 +19,7 @@ from nodes.builtin.data.blocks.store import BlockStore
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.errors import DataError
-from paramserver.base.files import content_hash
-from paramserver.base.wording import echo, record_echo, suppress_echo
+from paramserver.base import content_hash, echo, record_echo, suppress_echo
 
 MAX_HASHED_BYTES = 16 << 20
 """Smaller files are identified by their content: they can change within one tick of the clock."""

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.config import DataConfig
 from nodes.errors import EmptySplit
-from nodes.run.sampling import TEST_SPLIT_STREAM, VALIDATION_SPLIT_STREAM, shuffle
+from nodes.run import TEST_SPLIT_STREAM, VALIDATION_SPLIT_STREAM, shuffle
 
 TRAIN, VALIDATION, TEST = 0, 1, 2
 SPLIT_CODES: dict[SplitName, int] = {"train": TRAIN, "validation": VALIDATION, "test": TEST}

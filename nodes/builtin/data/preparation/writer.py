@@ -35,9 +35,9 @@ from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
-from paramserver.base.files import content_hash
-from paramserver.checkpoint.tensors import Tensors, encode_tensors
+from nodes.run import Progress
+from paramserver.base import content_hash
+from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver_kernels.device.cache import write_atomic
 
 BLOCK_BYTES = 4 << 20

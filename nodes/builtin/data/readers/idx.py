@@ -20,7 +20,7 @@ import numpy.typing as npt
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers.decompression import max_decompressed_size, read_bounded
 from nodes.errors import DataError
-from paramserver.base.files import open_file, regular_file_size
+from paramserver.base import open_file, regular_file_size
 
 UINT8_TYPE_CODE = 0x08
 

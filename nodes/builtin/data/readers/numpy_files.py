@@ -25,7 +25,7 @@ from numpy.lib import format as npy
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers import decompression
 from nodes.errors import DataError
-from paramserver.base.files import open_file, regular_file_size
+from paramserver.base import open_file, regular_file_size
 
 MAX_HEADER_CHARS = 1000
 """The .npy header size limit. numpy writes fewer than 800 characters for any numeric array."""

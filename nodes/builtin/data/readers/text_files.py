@@ -18,7 +18,7 @@ from typing import IO, Any
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers.decompression import max_decompressed_size
 from nodes.errors import DataError
-from paramserver.base.files import open_file, regular_file_size
+from paramserver.base import open_file, regular_file_size
 
 MAX_LINE_CHARS = 64 << 20
 CHUNK_CHARS = 1 << 20

@@ -20,11 +20,9 @@ from pathlib import Path, PurePosixPath
 from nodes.builtin.data.blocks.cache import NESTED_SIZE_FILE, Cache
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
 from nodes.errors import DataError
-from nodes.run.progress_bar import REDRAW_INTERVAL, Progress
-from paramserver.base.files import content_hash
-from paramserver.base.wording import replace_in_echo
-from paramserver.checkpoint.storage.bucket import Bucket, ObjectInfo
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from nodes.run import REDRAW_INTERVAL, Progress
+from paramserver.base import content_hash, replace_in_echo
+from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")

@@ -12,12 +12,8 @@ from blake3 import blake3
 
 from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.remote.mirror import Mirror
-from nodes.run.progress_bar import show_transfer
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR
-from paramserver.checkpoint.runs.remote import parts
-from paramserver.checkpoint.runs.remote.index import read_index
-from paramserver.checkpoint.storage.bucket import Bucket
-from paramserver.checkpoint.storage.urls import ObjectUrl
+from nodes.run import show_transfer
+from paramserver.checkpoint import CHECKPOINTS_DIR, Bucket, ObjectUrl, download, read_index, run_url
 from paramserver.errors import UserError
 
 
@@ -30,10 +26,10 @@ def local_run_file(url: ObjectUrl) -> Iterator[Path]:
         NotReady: The store is unreachable, or the disk is full.
     """
     bucket, folder = Bucket(url.bucket), url.parent
-    if parts.run_url(folder) != folder:
+    if run_url(folder) != folder:
         with Cache.default().scratch() as scratch:
             with show_transfer(f"downloading {url}") as on_progress:
-                parts.download(bucket, folder, scratch, on_progress, only=url.name)
+                download(bucket, folder, scratch, on_progress, only=url.name)
             yield scratch / url.name
         return
     index, advice = None, ""

@@ -20,10 +20,9 @@ from pathlib import Path
 
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
-from paramserver.base.files import content_hash, write_atomic
-from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from nodes.run import Progress
+from paramserver.base import content_hash, write_atomic
+from paramserver.checkpoint import STREAM_BYTES, Bucket, ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 

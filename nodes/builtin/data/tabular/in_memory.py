@@ -26,7 +26,7 @@ from nodes.builtin.data.readers.tabular.streams import unify_stream
 from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
-from paramserver.base.wording import pluralize
+from paramserver.base import pluralize
 
 DEFAULT_LABEL = "label"
 SPARSE_CHUNK_ROWS = 1 << 16

@@ -22,7 +22,7 @@ from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import echo, pluralize
 
 CHUNK_BYTES = 4 << 20
 """The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""

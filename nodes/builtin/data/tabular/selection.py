@@ -11,7 +11,7 @@ from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import TabularSchema
 from nodes.errors import DataError
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import echo, pluralize
 
 
 def find_column(data: TabularData, column: str | int, key: str) -> str:

@@ -29,7 +29,7 @@ from nodes.builtin.data.tabular.model_inputs import load_pipeline, read_as_train
 from nodes.builtin.data.tabular.opening import open_files, open_frame, open_split
 from nodes.builtin.data.tabular.training import prepare_tabular
 from nodes.errors import DataError
-from paramserver.base.wording import suppress_echo
+from paramserver.base import suppress_echo
 
 
 class TabularSource(Source):

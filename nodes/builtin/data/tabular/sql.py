@@ -18,7 +18,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
-from paramserver.base.wording import echo
+from paramserver.base import echo
 
 MAIN_TABLE = "data"
 SAMPLE_ROWS = 50_000

@@ -18,7 +18,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.selection import describe_column, find_column
 from nodes.errors import DataError
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 
 @dataclass(frozen=True)

@@ -47,9 +47,8 @@ from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
 from nodes.builtin.data.tabular.selection import choose_features, find_column
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
-from nodes.run.sampling import FIT_SAMPLE_STREAM, random_words
-from paramserver.base.wording import echo
+from nodes.run import FIT_SAMPLE_STREAM, Progress, random_words
+from paramserver.base import echo
 
 SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""

@@ -24,7 +24,7 @@ from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
-from nodes.run.progress_bar import Progress
+from nodes.run import Progress
 
 DEFAULT_CONTEXT_LENGTH = 64
 """The default of `data.context_length`, in characters."""

@@ -26,28 +26,26 @@ from nodes.builtin.driver.detached.submitting import (
 from nodes.builtin.driver.detached.successor import SuccessorSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
-from nodes.run.locations import RECIPE_FILE
-from paramserver.base.identity import new_identity
-from paramserver.base.loop import run_loop
-from paramserver.base.timing import POLL_INTERVAL
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR
-from paramserver.checkpoint.storage.directory import open_storage
-from paramserver.cli.console import start_logging
-from paramserver.config.spec.run import RECIPE_TASK
-from paramserver.config.untrusted import parse_strict
+from nodes.run import RECIPE_FILE
+from paramserver.base import POLL_INTERVAL, echo, new_identity, run_loop
+from paramserver.checkpoint import CHECKPOINTS_DIR, open_storage
+from paramserver.cli import start_logging
+from paramserver.config import RECIPE_TASK, parse_strict
 from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
-from paramserver.monitor.events.progress_lines import ProgressLines
-from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.driver_process import DriverJob
-from paramserver.peer.launch.lifeline import die_with_launcher, read_bootstrap_info
-from paramserver.peer.peer import Peer
-from paramserver.training.detached.stored import StoredRun, Submission, parse
-from paramserver.training.detached.writer import LOG_FILE, RunWriter, StoredDriver
-from paramserver.training.driver.driver import missing_peers
-from paramserver.training.driver.plan import Plan
-from paramserver.training.events import EVENTS_FILE
-from paramserver.training.result import Result
+from paramserver.monitor import ProgressLines, RunPage
+from paramserver.peer import DriverJob, Peer, die_with_launcher, read_bootstrap_info
+from paramserver.training import (
+    EVENTS_FILE,
+    LOG_FILE,
+    Plan,
+    Result,
+    RunWriter,
+    StoredDriver,
+    StoredRun,
+    Submission,
+    missing_peers,
+    parse,
+)
 
 
 class HostedRun:

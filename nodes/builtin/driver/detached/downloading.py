@@ -8,19 +8,11 @@ import json
 import shlex
 from pathlib import Path
 
-from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from paramserver.base.files import write_atomic
-from paramserver.checkpoint.runs.files import (
-    CHECKPOINTS_DIR,
-    MODEL_FILE,
-    is_ahead,
-    list_checkpoints,
-)
+from nodes.run import RECIPE_FILE, RECIPE_HEADER
+from paramserver.base import write_atomic
+from paramserver.checkpoint import CHECKPOINTS_DIR, MODEL_FILE, is_ahead, list_checkpoints
 from paramserver.errors import NotReady, UserError
-from paramserver.training.detached.client import StoredRuns
-from paramserver.training.detached.stored import RunState
-from paramserver.training.driver.directory import RunDirectory
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training import RESULT_FILE, Result, RunDirectory, RunState, StoredRuns
 
 
 def _header(run: str) -> bytes:

@@ -12,20 +12,21 @@ from pathlib import Path
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
-from nodes.run.locations import RECIPE_FILE
-from nodes.run.options import join_options
-from nodes.run.peers import peer_config
-from nodes.run.progress_bar import Progress
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, checkpoint_name, is_ahead
-from paramserver.config.secrets import read_secret
+from nodes.run import RECIPE_FILE, Progress, join_options, peer_config
+from paramserver.base import echo
+from paramserver.checkpoint import CHECKPOINTS_DIR, checkpoint_name, is_ahead
+from paramserver.config import read_secret
 from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
-from paramserver.peer.peer import Peer
-from paramserver.training.detached.client import StoredRuns, connect_stored_runs
-from paramserver.training.detached.stored import RunState, already_training
-from paramserver.training.driver.directory import owning_directory
-from paramserver.training.driver.plan import Plan
-from paramserver.training.events import EVENTS_FILE
+from paramserver.peer import Peer
+from paramserver.training import (
+    EVENTS_FILE,
+    Plan,
+    RunState,
+    StoredRuns,
+    already_training,
+    connect_stored_runs,
+    owning_directory,
+)
 
 DATA_PREFIX = "data/"
 """The prefix of the submitted files that hold the dataset's manifest and blocks."""

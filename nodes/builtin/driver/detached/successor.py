@@ -13,18 +13,13 @@ from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.warm_start import matching_rows
 from nodes.builtin.recipe.config import Recipe
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import echo
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
-from paramserver.config.spec.run import MAX_EPOCHS
+from paramserver.base import Floats, echo
+from paramserver.checkpoint import CHECKPOINTS_DIR, list_checkpoints, load_latest
+from paramserver.config import MAX_EPOCHS
 from paramserver.errors import BadCheckpoint, UserError
-from paramserver.monitor.events.history import History
-from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.peer import Peer
-from paramserver.training.driver.directory import RunDirectory
-from paramserver.training.driver.plan import Plan
-from paramserver.training.events import EVENTS_FILE, EventStream
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.monitor import History, RunPage
+from paramserver.peer import Peer
+from paramserver.training import EVENTS_FILE, RESULT_FILE, EventStream, Plan, Result, RunDirectory
 
 Connect = Callable[[Plan[RecipeTask], RunPage], AbstractAsyncContextManager[Peer]]
 """Provides the driver's running peer for the duration of the run."""

@@ -18,8 +18,7 @@ from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
 from nodes.errors import DataError, ModelError
-from paramserver.base.arrays import Floats
-from paramserver.base.wording import suppress_echo
+from paramserver.base import Floats, suppress_echo
 from paramserver.errors import UserError
 
 MAX_ROWS = 10_000

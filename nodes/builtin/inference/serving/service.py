@@ -22,12 +22,10 @@ from prometheus_client import (
 
 from nodes.builtin.inference.serving.batching import Batcher
 from nodes.builtin.inference.serving.predictor import Predictor
-from paramserver.base.waiting import cancel_and_wait
-from paramserver.config.address import is_loopback, join_address
+from paramserver.base import cancel_and_wait
+from paramserver.config import is_loopback, join_address
 from paramserver.errors import UserError
-from paramserver.monitor.status.connections import HttpServer
-from paramserver.monitor.status.host_check import is_allowed_host
-from paramserver.monitor.status.server import connection_limit, listen
+from paramserver.monitor import HttpServer, connection_limit, is_allowed_host, listen
 
 MAX_BODY_BYTES = 16 << 20
 MAX_PENDING_BYTES = 64 << 20

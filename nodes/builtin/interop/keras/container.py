@@ -20,9 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
-from paramserver.base.extras import import_optional
-from paramserver.base.files import regular_file_size
+from paramserver.base import Floats, import_optional, regular_file_size
 
 MAX_BYTES = 8 << 30
 MAX_EXPANSION, SMALL_BYTES = 20, 16 << 20

@@ -29,8 +29,8 @@ from nodes.builtin.models.layers.interface import Shape
 from nodes.builtin.models.model import Model
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
-from paramserver.config.error_messages import format_first_error
+from paramserver.base import Floats
+from paramserver.config import format_first_error
 
 
 class Imported(NamedTuple):

@@ -29,7 +29,7 @@ from nodes.builtin.models.layers.sequences import (
 from nodes.builtin.models.layers.wrappers import TimeDistributed, WithoutWeights
 from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.ops.max_norm import max_norm_reference
 

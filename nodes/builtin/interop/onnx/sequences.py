@@ -12,7 +12,7 @@ from nodes.builtin.interop.onnx.activations import OPERATORS
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor, ints
 from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, Recurrent
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
+from paramserver.base import Floats
 from paramserver_kernels.engine.activations import LEAKY_RELU_SLOPE
 from paramserver_kernels.engine.cell import CellActivations
 

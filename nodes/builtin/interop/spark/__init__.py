@@ -5,7 +5,7 @@ and loads a trained model. The code that runs peers as Spark tasks is not here, 
 `paramserver.peer.launch.managers.spark`.
 """
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 
 import_optional("pyspark.ml", "paramserver.spark", "spark")
 

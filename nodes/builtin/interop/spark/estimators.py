@@ -20,7 +20,7 @@ from nodes.builtin.driver.library import train
 from nodes.builtin.interop.spark.model import OutputParams, SparkModel
 from nodes.errors import DataError
 from paramserver.errors import ConfigurationError, NotReady
-from paramserver.training.driver.plan import new_run_name
+from paramserver.training import new_run_name
 
 KEYWORDS = {
     "peers": "peers",

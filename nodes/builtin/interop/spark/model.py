@@ -23,10 +23,9 @@ from nodes.builtin.inference.spark_outputs import SparkOutputs
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.errors import DataError, ModelError
-from paramserver.base.spark_errors import spark_errors
-from paramserver.base.wording import did_you_mean
+from paramserver.base import did_you_mean, translate_spark_errors
 from paramserver.errors import ConfigurationError
-from paramserver.training.result import Result
+from paramserver.training import Result
 
 COPY_BYTES = 16 << 20
 """A model file is copied to and from the JVM in pieces of this size."""
@@ -132,7 +131,7 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
         outputs = self._outputs
         if not self.model.rows:
             return lambda: outputs
-        with spark_errors("cannot send the model to the executors"):
+        with translate_spark_errors("cannot send the model to the executors"):
             session.addArtifact(str(self._artifact), file=True)
         name = self._artifact.name
         return lambda: SparkOutputs(load(SparkFiles.get(name)))
@@ -164,7 +163,7 @@ def _model_file(session: Any, directory: str) -> tuple[Any, Any]:
 
 class _Writer(DefaultParamsWriter):
     def saveImpl(self, path: str) -> None:
-        with spark_errors(f"cannot save the model to {path}"):
+        with translate_spark_errors(f"cannot save the model to {path}"):
             super().saveImpl(path)
             system, file = _model_file(self.sparkSession, path)
             stream = system.create(file, False)
@@ -179,7 +178,7 @@ class _Writer(DefaultParamsWriter):
 class _Reader(DefaultParamsReader):
     def load(self, path: str) -> SparkModel:
         with tempfile.TemporaryDirectory() as directory:
-            with spark_errors(f"cannot load a model from {path}", ModelError):
+            with translate_spark_errors(f"cannot load a model from {path}", ModelError):
                 metadata = self.loadMetadata(path, self.sparkSession)
                 system, file = _model_file(self.sparkSession, path)
                 stream = system.open(file)

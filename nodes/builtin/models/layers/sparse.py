@@ -11,7 +11,7 @@ from nodes.builtin.models.layers.interface import (
     Shape,
     Weight,
 )
-from paramserver.config.spec.rows import RowsSpec
+from paramserver.config import RowsSpec
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops import sparse
 

@@ -6,8 +6,7 @@ from typing import Annotated, Literal, TypeVar
 
 from pydantic import BeforeValidator, Field, Strict, model_validator
 
-from paramserver.config.sections import Fraction, Section, field_error
-from paramserver.config.spec.run import MAX_EPOCHS
+from paramserver.config import MAX_EPOCHS, Fraction, Section, field_error
 
 Method = Literal["rbm", "autoencoder"]
 UnitType = Literal["binary", "gaussian", "softmax", "rectified", "continuous"]

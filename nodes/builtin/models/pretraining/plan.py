@@ -17,9 +17,8 @@ from nodes.builtin.models.layers.wrappers import WithoutWeights
 from nodes.builtin.models.model import TensorSpec
 from nodes.builtin.models.pretraining.config import Method, PretrainConfig, UnitType
 from nodes.errors import ModelError
-from paramserver.base.arrays import Floats
-from paramserver.config.spec.run import PretrainedLayer
-from paramserver.config.spec.table import Optimizer, OptimizerPhase
+from paramserver.base import Floats
+from paramserver.config import Optimizer, OptimizerPhase, PretrainedLayer
 from paramserver_kernels.engine.arrays import Array
 
 MAX_LAYERS = 64

@@ -12,7 +12,7 @@ from nodes.builtin.models.pretraining.autoencoder import Autoencoder
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.pretraining.rbm import Rbm
 from nodes.builtin.models.pretraining.step import StepContext, chain_rows
-from paramserver.training.task import MicrobatchInfo
+from paramserver.training import MicrobatchInfo
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.random import rng_state

@@ -12,7 +12,7 @@ from nodes.builtin.models.pretraining.step import (
     split_rows,
 )
 from nodes.builtin.models.pretraining.units import mean, sample
-from paramserver.base.spans import Span
+from paramserver.base import Span
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from nodes.builtin.models.pretraining.plan import PretrainingStage
 from nodes.builtin.models.pretraining.units import mean
-from paramserver.base.spans import Span
-from paramserver.training.task import MicrobatchInfo
+from paramserver.base import Span
+from paramserver.training import MicrobatchInfo
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import losses

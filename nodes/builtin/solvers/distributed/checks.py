@@ -6,7 +6,7 @@ from nodes.builtin.data import Dataset
 from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
-from paramserver.config.spec.table import Hyperparameters
+from paramserver.config import Hyperparameters
 from paramserver.errors import ConfigurationError
 
 MIN_SOLVER_BATCH = 1000

@@ -6,12 +6,11 @@ import asyncio
 import math
 from typing import TypeVar
 
-from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
-from paramserver.client.vectors import GRADIENT, WEIGHTS, TableVectors
-from paramserver.config.spec.run import OVERFLOW_LOSS, RunSpec
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.client import GRADIENT, SCHEDULER_UNAVAILABLE, WEIGHTS, TableVectors, retry_until
+from paramserver.config import OVERFLOW_LOSS, RunSpec
+from paramserver.rpc import RequestMessage
 from paramserver.scheduler.messages import AwaitStep, SolverStepDone
-from paramserver.training.context import PeerContext
+from paramserver.training import PeerContext
 
 A = TypeVar("A")
 

@@ -23,13 +23,11 @@ from nodes.builtin.solvers.line_gradient_descent import LineGradientDescent
 from nodes.builtin.solvers.method import Method
 from nodes.builtin.solvers.solver import Solver
 from nodes.builtin.solvers.stopping import StoppingCriteria, StopReason
-from paramserver.base.arrays import Floats
-from paramserver.checkpoint.runs.files import Checkpoint
-from paramserver.client.table import TableClient
-from paramserver.client.vectors import WEIGHTS, TableVectors
-from paramserver.config.spec.run import RunSpec
-from paramserver.training.context import PeerContext, run_router
-from paramserver.training.task import SolverOutcome
+from paramserver.base import Floats
+from paramserver.checkpoint import Checkpoint
+from paramserver.client import WEIGHTS, TableClient, TableVectors
+from paramserver.config import RunSpec
+from paramserver.training import PeerContext, SolverOutcome, run_router
 
 UNPENALIZED_SUFFIX = "bias"
 """Tensors whose names end with this are excluded from the L2 penalty."""

@@ -10,10 +10,10 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from paramserver.base.arrays import Floats
-from paramserver.checkpoint.tensors import write_safetensors
+from paramserver.base import Floats
+from paramserver.checkpoint import write_safetensors
 from paramserver.errors import BadCheckpoint
-from paramserver.training.task import SolverOutcome
+from paramserver.training import SolverOutcome
 
 FILE = "solver.safetensors"
 

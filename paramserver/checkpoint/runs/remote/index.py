@@ -22,10 +22,10 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError
 
-from paramserver.base.wording import echo
+from paramserver.base import echo
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.config.spec.models import FrozenModel
+from paramserver.config import FrozenModel
 from paramserver.errors import BadCheckpoint, LockLost, UserError
 
 INDEX_FILE = "run.json"

@@ -21,13 +21,12 @@ from typing import BinaryIO, Literal, TypeVar
 from blake3 import blake3
 from pydantic import PositiveInt, ValidationError
 
-from paramserver.base.files import content_hash
-from paramserver.base.wording import echo
+from paramserver.base import content_hash, echo
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MANIFEST, Checkpoint, load
 from paramserver.checkpoint.runs.remote.index import Name
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.config.spec.models import FrozenModel
+from paramserver.config import FrozenModel
 from paramserver.errors import BadCheckpoint, NotReady
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 from blake3 import blake3
 
-from paramserver.base.waiting import Backoff
+from paramserver.base import Backoff
 from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, list_checkpoints
 from paramserver.checkpoint.runs.remote import parts
 from paramserver.checkpoint.runs.remote.index import RunLock

@@ -6,13 +6,13 @@ import asyncio
 import time
 from typing import TypeVar
 
-from paramserver.base.clock import Clock
+from paramserver.base import Clock
 from paramserver.cluster.coordination.store.interface import StoreLink
 from paramserver.cluster.coordination.store.service import StoreService
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.store.tree import TICK, Tree
 from paramserver.errors import DeadlineExceeded
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 
 A = TypeVar("A")
 

@@ -10,16 +10,18 @@ import time
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
-from paramserver.base.clock import Clock
-from paramserver.base.files import regular_file_size
-from paramserver.base.hosts import connect_to
+from paramserver.base import Clock, connect_to, regular_file_size
 from paramserver.cluster.coordination.store.interface import StoreLink
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials, ZooKeeperLink
 from paramserver.cluster.coordination.store.zookeeper_connection import SessionRecord
-from paramserver.config.address import EnsembleAddress, parse_address
-from paramserver.config.secrets import read_private_file
-from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
+from paramserver.config import (
+    ClusterConfig,
+    EnsembleAddress,
+    ZooKeeperConfig,
+    parse_address,
+    read_private_file,
+)
 from paramserver.errors import ConfigurationError, Unreachable
 
 log = logging.getLogger(__name__)

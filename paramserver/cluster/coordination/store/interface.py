@@ -16,11 +16,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Literal, NamedTuple, Protocol, TypeVar
 
-from paramserver.base.clock import Clock
-from paramserver.base.timing import ENSEMBLE_VALIDITY_FRACTION, REJOIN_GRACE, VALIDITY_FRACTION
-from paramserver.base.waiting import Notifier
+from paramserver.base import (
+    ENSEMBLE_VALIDITY_FRACTION,
+    REJOIN_GRACE,
+    VALIDITY_FRACTION,
+    Clock,
+    Notifier,
+)
 from paramserver.errors import ValueTooLarge
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 
 ANY = -1
 """The version that matches every version."""

@@ -10,7 +10,7 @@ from paramserver.cluster.coordination.store.interface import (
     OpResult,
     Stat,
 )
-from paramserver.rpc.wire.registry import RequestMessage, message
+from paramserver.rpc import RequestMessage, message
 
 
 class Caller(NamedTuple):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import NoReturn, TypeVar, cast
 
-from paramserver.base.timing import (
+from paramserver.base import (
     ENSEMBLE_KEEPALIVE_FRACTION,
     KEEPALIVE_FRACTION,
     MAX_RECONNECT_DELAY,
@@ -24,9 +24,9 @@ from paramserver.base.timing import (
     STORE_CONNECT_TIMEOUT_FRACTION,
     STORE_REPLY_TIMEOUT_FRACTION,
     STORE_RETRY_DELAY,
+    echo,
+    root_cause,
 )
-from paramserver.base.waiting import root_cause
-from paramserver.base.wording import echo
 from paramserver.cluster.coordination.store.interface import (
     Dial,
     SessionState,
@@ -52,7 +52,7 @@ from paramserver.errors import (
     Unavailable,
     Unreachable,
 )
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 
 log = logging.getLogger(__name__)
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import time
 from typing import TypeVar
 
-from paramserver.base.clock import Clock
+from paramserver.base import Clock
 from paramserver.cluster.coordination.store.interface import Dial, StoreLink
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import Unreachable
-from paramserver.rpc.network import Channel, Network
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import Channel, Network, RequestMessage
 
 A = TypeVar("A")
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
-from paramserver.base.clock import Clock
+from paramserver.base import Clock
 from paramserver.cluster.coordination.store.messages import (
     AddWatch,
     AwaitEvents,
@@ -28,8 +28,7 @@ from paramserver.cluster.coordination.store.messages import (
 )
 from paramserver.cluster.coordination.store.tree import Tree
 from paramserver.errors import BadMessage, Unavailable, Unsupported
-from paramserver.rpc.requests import Handler, Request, Response
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import Handler, Request, RequestMessage, Response
 
 A = TypeVar("A")
 

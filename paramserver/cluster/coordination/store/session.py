@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from paramserver.base.clock import Clock
+from paramserver.base import Clock
 from paramserver.cluster.coordination.store.interface import (
     Create,
     Delete,
@@ -37,7 +37,7 @@ from paramserver.cluster.coordination.store.messages import (
 )
 from paramserver.cluster.coordination.store.reconnect import SessionKeeper
 from paramserver.cluster.coordination.store.watches import StoreWatches
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 
 A = TypeVar("A")
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paramserver.base.waiting import Notifier
+from paramserver.base import Notifier
 from paramserver.cluster.coordination.store.interface import (
     ANY,
     SEQUENCE_DIGITS,

@@ -19,7 +19,7 @@ from typing import Any, TypeVar, cast
 from aiozk import protocol
 from aiozk.exc import ResponseError
 
-from paramserver.base.waiting import Notifier
+from paramserver.base import Notifier
 from paramserver.cluster.coordination.store.interface import (
     Check,
     Create,
@@ -63,7 +63,7 @@ from paramserver.errors import (
     SessionExpired,
     Unsupported,
 )
-from paramserver.rpc.wire.registry import RequestMessage
+from paramserver.rpc import RequestMessage
 
 A = TypeVar("A")
 

@@ -8,7 +8,7 @@ import sysconfig
 from collections.abc import Iterable
 from pathlib import Path
 
-from paramserver.base.package_names import INSTALL_ROOT, foreign_owner
+from paramserver.base import INSTALL_ROOT, foreign_owner
 from paramserver.monitor.doctor.findings import Findings
 
 HEADER_BYTES = 4096

@@ -9,8 +9,7 @@ from paramserver.monitor.doctor.checks.devices import format_number
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.measurement import measure_link
 from paramserver.monitor.doctor.probe_process import start_probe
-from paramserver.rpc.tcp.dial import connect
-from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc import Identity, connect
 
 PROBE_MODULE = "paramserver.monitor.doctor.network_probe"
 TIMEOUT = 10.0

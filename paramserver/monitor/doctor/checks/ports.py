@@ -7,8 +7,8 @@ import contextlib
 import socket
 from collections.abc import Sequence
 
-from paramserver.base.hosts import resolve_host
-from paramserver.config.address import is_loopback
+from paramserver.base import resolve_host
+from paramserver.config import is_loopback
 from paramserver.monitor.doctor.findings import Findings
 
 TIMEOUT = 2.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from paramserver.base.extras import import_optional
+from paramserver.base import import_optional
 from paramserver.peer.launch.launcher import Launcher, LaunchJob
 
 MANAGERS = {

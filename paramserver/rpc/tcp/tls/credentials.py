@@ -16,9 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.base.files import regular_file_size
-from paramserver.config.secrets import read_private_file
-from paramserver.config.sections import TlsConfig
+from paramserver.base import regular_file_size
+from paramserver.config import TlsConfig, read_private_file
 from paramserver.errors import AuthenticationFailed, ConfigurationError
 from paramserver.rpc.wire.handshake import Identity, different_secrets, secret_mismatch
 

@@ -25,7 +25,7 @@ from nodes.builtin.data.pipeline.values import (
     ValueCounts,
 )
 from nodes.builtin.data.readers.tabular.cells import to_mask
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 Vocabulary = Annotated[tuple[str, ...], Field(max_length=MAX_FEATURES)]
 

@@ -11,7 +11,7 @@ from typing_extensions import override
 from nodes.builtin.data.pipeline.config import DatePart
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.values import Ints, Kind, Value, ValueCounts
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 DAY = 86400
 

@@ -15,7 +15,7 @@ from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import Index
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
 from nodes.builtin.data.readers.in_memory import SPARSE_COLUMN
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 
 class MakeIds(Operation):

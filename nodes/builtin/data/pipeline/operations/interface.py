@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Self
 
 from nodes.builtin.data.pipeline.config import StepConfig
 from nodes.builtin.data.pipeline.values import Kind, Value, ValueCounts
-from paramserver.config.sections import Section
+from paramserver.config import Section
 
 
 class Operation(Section):

@@ -13,7 +13,7 @@ from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 MAX_SCORE = 10.0
 """The largest magnitude of a scaled value, so that one outlier cannot swamp a network."""

@@ -14,7 +14,7 @@ from nodes.builtin.data.pipeline.config import MAX_BINS, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 CONSTANT_TOLERANCE = 16 * float(np.finfo(np.float64).eps)
 """Values whose range is at most this fraction of their magnitude differ only by rounding."""

@@ -28,8 +28,8 @@ from nodes.builtin.data.pipeline.values import (
     positions,
 )
 from nodes.builtin.data.readers.tabular.cells import to_mask
-from paramserver.base.arrays import Doubles
-from paramserver.config.sections import PositiveInt, Text
+from paramserver.base import Doubles
+from paramserver.config import PositiveInt, Text
 
 UNSPACED_SCRIPTS = r"[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]"
 """Characters of scripts that have no spaces between words; each counts as a word."""

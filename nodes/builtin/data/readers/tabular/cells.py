@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 
 from nodes.builtin.data.encoded import Mask
 from nodes.builtin.data.readers.tabular import database
-from paramserver.base.arrays import Doubles
+from paramserver.base import Doubles
 
 MISSING_TOKENS = frozenset(
     {"", "na", "n/a", "#n/a", "<na>", "nan", "-nan", "null", "none", "nil", "?", "-", "--", "."}

@@ -16,7 +16,7 @@ from nodes.builtin.data.readers.tabular.columns import UnsupportedType, common_t
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import echo, pluralize
 
 MAX_LISTED = 10
 SKIP_ADVICE = 'set data.on_error = "skip" to skip such rows'

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.errors import DataError
-from paramserver.base.spark_errors import spark_errors
+from paramserver.base import translate_spark_errors
 
 CHUNK_BYTES = 2 << 20
 """The approximate maximum size of a serialized batch."""
@@ -96,7 +96,7 @@ def stream_frame(frame: Any) -> Iterator[pa.RecordBatch]:
         raise DataError("cannot train on a streaming DataFrame: write it to a table, and read that")
     select_columns(frame, frame.columns)
     undecided, sparse = vector_columns(frame), dict[str, bool]()
-    with spark_errors("Spark failed to compute the DataFrame", DataError):
+    with translate_spark_errors("Spark failed to compute the DataFrame", DataError):
         for batch in _fetch(frame):
             for name in (name for name in undecided if name not in sparse):
                 if first := batch[name].drop_null()[:1].to_pylist():

@@ -11,7 +11,7 @@ from typing import Any
 import kubernetes
 import urllib3
 
-from paramserver.config.launch import KubernetesConfig
+from paramserver.config import KubernetesConfig
 from paramserver.errors import NotReady, UserError
 
 REQUEST_TIMEOUT = 15.0

@@ -20,10 +20,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from paramserver.base.extras import import_optional
-from paramserver.base.files import open_file
-from paramserver.base.hosts import local_address
-from paramserver.base.wording import pluralize
+from paramserver.base import import_optional, local_address, open_file, pluralize
 from paramserver.errors import ConfigurationError, NotReady, ParamserverError, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.launcher import MAX_LOG_BYTES, LaunchJob, PeerStatus

@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.wording import echo
+from paramserver.base import echo
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
 from paramserver.peer.launch.managers.ray.placement import RayNode
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.base.wording import pluralize
+from paramserver.base import pluralize
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.launcher import MAX_LOG_BYTES, LaunchJob, PeerStatus

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.base.wording import pluralize
+from paramserver.base import pluralize
 from paramserver.errors import NotReady
 
 Resources = Mapping[str, float]

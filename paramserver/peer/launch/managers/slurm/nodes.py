@@ -8,9 +8,8 @@ import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paramserver.base.hosts import local_address
-from paramserver.base.wording import pluralize
-from paramserver.config.address import is_loopback
+from paramserver.base import local_address, pluralize
+from paramserver.config import is_loopback
 from paramserver.errors import NotReady
 from paramserver.peer.launch.launcher import LaunchJob
 from paramserver.peer.launch.managers.slurm.commands import call

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.base.spark_errors import spark_errors
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import echo, pluralize, translate_spark_errors
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import KILL_TIMEOUT, POLL_INTERVAL, STOP_TIMEOUT
@@ -122,7 +121,7 @@ class SparkLauncher:
         """Submit a job for each peer, with a preference for the least used host."""
         if self._server is None:
             address = self._settings.get("spark.driver.bindAddress", self._host).strip("[]")
-            with spark_errors(f"cannot listen on {address} for Spark's tasks"):
+            with translate_spark_errors(f"cannot listen on {address} for Spark's tasks"):
                 self._server = ReportServer(LOOPBACK if self._host == LOOPBACK else address)
         executors = self._executors()
         for name in names:
@@ -205,7 +204,7 @@ class SparkLauncher:
         queued = [one.future for one in requests if one.report.status.state == "pending"]
         with (
             contextlib.suppress(NotReady),
-            spark_errors("Spark does not respond"),
+            translate_spark_errors("Spark does not respond"),
             self._exit_stack,
         ):
             try:
@@ -228,6 +227,6 @@ class SparkLauncher:
 
     @contextlib.contextmanager
     def _calling(self, what: str = "a call to Spark failed") -> Iterator[None]:
-        with spark_errors(what):
+        with translate_spark_errors(what):
             check_running(self._context)
             yield

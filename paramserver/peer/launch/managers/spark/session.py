@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from paramserver.base.spark_errors import describe_failure, spark_errors
-from paramserver.base.wording import echo
-from paramserver.config.launch import SparkConfig
+from paramserver.base import describe_failure, echo, translate_spark_errors
+from paramserver.config import SparkConfig
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.children import read_tail
 from paramserver.peer.launch.managers.local import LOOPBACK
@@ -61,7 +60,7 @@ def open_context(config: SparkConfig, directory: Path, timeout: float) -> Any:
         if (context := SparkContext._active_spark_context) is None:
             _check_master(wanted.get("spark.master", ""))
             return _create_in_thread(wanted, directory / LOG_FILE, timeout)
-    with spark_errors("the Spark session does not respond"):
+    with translate_spark_errors("the Spark session does not respond"):
         check_running(context)
         actual = dict(context.getConf().getAll())
     if different := [key for key, value in wanted.items() if actual.get(key) != value]:
@@ -103,7 +102,7 @@ def _create_in_thread(settings: dict[str, str], log: Path, timeout: float) -> An
 
     def create() -> None:
         try:
-            with spark_errors("cannot start Spark"):
+            with translate_spark_errors("cannot start Spark"):
                 created.set_result(_create(settings, log))
         except BaseException as error:
             created.set_exception(error)

@@ -35,11 +35,11 @@ def run_partition(requests: Iterable[bytes]) -> list[bytes]:
 
     (request,) = requests
     gpus = TaskContext.get().resources().get("gpu")
-    run_peer(request, gpus.addresses if gpus is not None else ())
+    run_in_foreground(request, gpus.addresses if gpus is not None else ())
     return []
 
 
-def run_peer(request: bytes, gpus: Collection[str]) -> None:
+def run_in_foreground(request: bytes, gpus: Collection[str]) -> None:
     """Run a peer until it exits or the launcher closes the connection. Needs the main thread.
 
     Raises:

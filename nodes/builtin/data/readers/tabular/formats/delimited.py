@@ -33,7 +33,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique
 from nodes.builtin.data.readers.tabular.spool import no_space_error
 from nodes.builtin.data.readers.text_files import is_plain_utf8, open_text
 from nodes.errors import DataError
-from paramserver.base.wording import echo, pluralize
+from paramserver.base import echo, pluralize
 
 SAMPLE_LINES = 100
 """The number of lines used to detect the dialect."""

@@ -17,7 +17,7 @@ from nodes.builtin.data.readers.tabular import database
 from nodes.builtin.data.readers.tabular.nested import Leaf, find_leaves
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
-from paramserver.base.files import open_file, regular_file_size
+from paramserver.base import open_file, regular_file_size
 
 MIN_VALUE_BYTES = 4
 """What an element of a list counts toward the decompression limit, even if it is null."""

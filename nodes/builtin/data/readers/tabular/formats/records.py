@@ -19,7 +19,7 @@ from nodes.builtin.data.readers.tabular.formats.dialect import (
     has_content,
     read_rows,
 )
-from paramserver.base.wording import pluralize
+from paramserver.base import pluralize
 
 
 class Record(NamedTuple):
