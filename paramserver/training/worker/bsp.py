@@ -332,8 +332,9 @@ class BspTrainer(Trainer):
         out, index = self._acquire(), subtree.start
         self._to_compute -= 1
         result, rows, seconds = await self._compute_microbatch(window, step, index, out)
-        self.reporter.pending.record_time(compute=seconds)
+        computed = self._now()
         result = await self.thread.verified(result, out)
+        self.reporter.pending.record_time(compute=seconds + self._now() - computed)
         if self.spec.uses_solver and not result.finite:
             out[:] = 0  # the line search overshot and will backtrack
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
