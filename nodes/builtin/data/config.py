@@ -369,12 +369,12 @@ class DataConfig(Section):
 
     @property
     def paths(self) -> list[Path]:
-        """Those of `path`, `test_path` and `validation_path` that are set."""
+        """The values of `path`, `test_path` and `validation_path`, omitting any that are unset."""
         return [path for key in SOURCE_KEYS if (path := getattr(self, key)) is not None]
 
     @property
     def needs_listing(self) -> bool:
-        """True if `path` is a prefix in an object store, whose format only its objects can tell."""
+        """True if `path` is a prefix in an object store, which must be listed to find its format."""
         return self.source is None and isinstance(self.path, ObjectUrl) and not self.path.suffix
 
     @property

@@ -43,7 +43,7 @@ class Dataset:
     each position is the next character. If `schema.ids` is set, the methods that copy examples also
     return their ids; otherwise they return None.
 
-    `train_x`, `train_y` and their like read a whole split into memory. The features are then
+    Properties such as `train_x` and `train_y` read a whole split into memory. The features are then
     [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
     Training rows that fill more than one block are not in the order of the source.
 

@@ -1,4 +1,7 @@
-"""Model inputs: dense features, followed by sparse ones or by ids. NumPy only."""
+"""Defines the arrays that a model reads: dense features, followed by sparse features or by ids.
+
+This module needs only NumPy, so workers can import it without loading Arrow.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +116,10 @@ class IdBatch:
 
     @staticmethod
     def compact(ids: npt.NDArray[np.int64], matrix: Sparse) -> IdBatch:
-        """Build a batch from a matrix whose columns stand for ascending ``ids``, without sorting."""
+        """Build a batch from a matrix whose column ``j`` stands for ``ids[j]``.
+
+        Ids that no entry uses are left out. ``ids`` must be ascending, so nothing needs to be sorted.
+        """
         columns = matrix.indices.astype(np.intp, copy=False)
         used = np.zeros(len(ids), np.bool_)
         used[columns] = True
@@ -213,7 +219,7 @@ class Encoded:
 
 
 def offsets(lengths: npt.NDArray[np.integer]) -> npt.NDArray[np.int64]:
-    """Return the start of each of some consecutive ranges, followed by the end of the last."""
+    """Return the offsets of consecutive ranges with these lengths: [2, 3] gives [0, 2, 5]."""
     result = np.zeros(len(lengths) + 1, np.int64)
     np.cumsum(lengths, out=result[1:])
     return result

@@ -23,7 +23,7 @@ class InputOptions:
         config: The format keys, `missing` and `on_error`. Its `sql` is never used.
         label: The label column, if it is not where it was in training.
         sql: A query that the user gave explicitly.
-        known_ids: The ids of a sparse model, to count the others.
+        known_ids: Tells which ids a sparse model has weights for, so that unknown ids are reported.
         labeled: Read the labels too: class indices, or targets in their original units. Without
             labels every row needs a result, so none is left out.
     """
@@ -62,7 +62,11 @@ class Source(ABC):
     data: Any
 
     def identify(self, config: DataConfig) -> object:
-        """Return a JSON value that changes with any file that `prepare` reads, or None if unsure."""
+        """Return a JSON value that changes whenever a file that `prepare` reads changes.
+
+        The value is part of the cache key. It is None if the files cannot be identified, and the data
+        is then always prepared again.
+        """
         return identify_files(config.paths)
 
     @abstractmethod

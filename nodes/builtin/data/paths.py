@@ -48,7 +48,11 @@ def exists(path: Path) -> bool:
 
 
 def sample_parts(path: Path) -> list[Path]:
-    """Return some files of a pattern, or of a folder whose only subfolders are like year=2024."""
+    """Return up to `SAMPLED_PARTS` files of a pattern or a folder, to infer their format.
+
+    The result is empty for a folder that has subfolders other than partitions such as year=2024,
+    because such a folder may hold images by class.
+    """
     if not is_pattern(path) and not os.path.isdir(path):
         return []
     try:

@@ -91,7 +91,11 @@ def read_for_model(data: Any, schema: Schema, options: InputOptions) -> Iterator
 
 
 def _input_format(data: Any, schema: Schema, options: InputOptions) -> SourceFormat:
-    """Return a format of the right kind for a model's input, by its suffix and the training data."""
+    """Return the format that makes `open_source` choose the right source for a model's input.
+
+    The choice depends on the model's training data and on the file's suffix. "csv" stands for every
+    tabular format.
+    """
     if schema.tabular is not None:
         return "csv"
     if not isinstance(data, Path):

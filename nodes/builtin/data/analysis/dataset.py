@@ -10,7 +10,10 @@ from nodes.builtin.data.blocks.split import Split
 
 SAMPLE_VALUES = 1 << 22
 MAX_DUPLICATES = 0.02
-"""With a larger share of repeated inputs, the test split likely holds training examples."""
+"""The share of duplicate inputs above which the analysis warns.
+
+With many duplicates, the test split likely holds copies of training examples.
+"""
 
 
 def analyze_dataset(dataset: Dataset) -> Analysis:

@@ -13,7 +13,10 @@ MIN_ROWS = 30
 MIN_DEPENDENCE = 0.98
 """The share of the label's variation that a single column must explain."""
 MIN_FORMULA_R2 = 0.9999
-"""A formula must be exact but for rounding: a good linear model is not a leak."""
+"""The R² from which a formula counts as a leak.
+
+It allows only for rounding, because a linear model that merely fits well is not a leak.
+"""
 MAX_TERMS = 5
 MAX_CANDIDATES = 256
 
@@ -73,9 +76,12 @@ def _ranks(values: Doubles) -> Doubles:
 
 
 def _dependence(values: Doubles, label: Doubles, *, ordered: bool, classes: bool) -> float:
-    """Return how much less the labels of neighbors in ``values`` differ than those of random rows.
+    """Return how well a column determines the label.
 
-    It is 1 for any function of the column and about 0 for noise, without a model to overfit
+    The score compares the labels of rows that are neighbors in ``values`` with the labels of random
+    rows.
+
+    It is 1 if the label is a function of the column and about 0 for noise, and it fits no model
     (Chatterjee 2021, "A new coefficient of correlation"). Being missing counts as a value.
     """
     values = np.nan_to_num(values, nan=np.inf)
@@ -97,7 +103,10 @@ def _dependence(values: Doubles, label: Doubles, *, ordered: bool, classes: bool
 
 
 def _find_formula(numbers: Mapping[str, Doubles], label: Doubles, *, product: bool) -> Leak | None:
-    """Return the few columns of which the label is a weighted sum or, by logarithms, a product."""
+    """Return a leak if the label is a weighted sum of a few columns, and otherwise None.
+
+    With ``product``, the search runs on logarithms, and so finds a product of powers instead.
+    """
     columns = dict(list(numbers.items())[: min(MAX_CANDIDATES, len(label) // 5)])
     if product:
         rows = label > 0

@@ -1,4 +1,4 @@
-"""Analyzes tabular data of any size in two passes: one draws a sample, and one counts."""
+"""Analyzes tabular data of any size. Distributions come from a sample, and counts from all rows."""
 
 from __future__ import annotations
 
@@ -84,7 +84,10 @@ def _describe_training(
     features: Sequence[str],
     sparse: bool | None,
 ) -> dict[str, Input]:
-    """Add the columns with what the pipeline makes of them; return how to read each."""
+    """Add a summary of each column to ``analysis``, with the steps that training would apply.
+
+    The result says how to read each column whose type is supported.
+    """
     pipeline: FittedPipeline | None = None
     formats = infer_formats(sample, set(verbatim_columns(config, list(features))))
     try:

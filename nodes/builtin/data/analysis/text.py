@@ -90,7 +90,7 @@ def _percent(share: float) -> str:
 
 
 def _histogram(counts: Sequence[int], blocks: str) -> str:
-    """Return a bar for each count; only a count of 0 is blank."""
+    """Return one bar character per count. A count above 0 always gets a visible bar."""
     return "".join(blocks[-(-count * (len(blocks) - 1) // max(counts))] for count in counts)
 
 

@@ -194,7 +194,10 @@ def match_channel_order(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDAr
 
 
 def check_layout(location: str, shape: tuple[int, ...], expected: tuple[int, ...]) -> None:
-    """Raise DataError unless examples are flat or have the shape ``expected``, but for axes of 1."""
+    """Raise `DataError` unless examples are flat or have the ``expected`` shape.
+
+    Axes of length 1 are ignored in the comparison.
+    """
     sizes, needed = ([size for size in one if size != 1] for one in (shape, expected))
     if sizes not in (needed, [math.prod(expected)]):
         raise DataError(
@@ -247,7 +250,10 @@ def flatten_rows(location: str, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 def _flatten_lazily(location: str, array: npt.NDArray[Any]) -> RawFeatures:
-    """Like `flatten_rows`, but never copies the whole array, as reshaping a transposed one would."""
+    """Validate and flatten an array like `flatten_rows`, but never copy all of it.
+
+    Reshaping a transposed array would copy it, so such an array is wrapped in a `RowView`.
+    """
     _check_rows(location, array)
     return array.reshape(len(array), -1) if array.flags.c_contiguous else RowView(array)
 

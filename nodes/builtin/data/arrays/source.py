@@ -38,7 +38,7 @@ class ArraySource(Source):
     """An .npz or .npy file, IDX images, a built-in dataset, or arrays in memory."""
 
     def identify(self, config: DataConfig) -> object:
-        """Identify the files, including those of MNIST, which the `data` section may not name."""
+        """Identify the files, including MNIST's even if the `data` section does not name them."""
         paths = config.paths
         if config.kind == "mnist":
             paths.append(find_mnist(config))

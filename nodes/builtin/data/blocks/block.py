@@ -45,7 +45,7 @@ class Block:
 
     @property
     def nbytes(self) -> int:
-        """The stored size of the rows in bytes; the sum over any division of them."""
+        """The stored size of the rows in bytes. The sizes of a block's parts add up to its own size."""
         sparse = self.x.sparse
         entries = 0 if sparse is None else len(sparse) + len(sparse.values)
         return self.x.dense.nbytes + self.y.nbytes + 8 * entries

@@ -40,14 +40,17 @@ MIN_FREE_BYTES = 1 << 30
 """Unused datasets are also evicted while the disk has less free space than this."""
 TRIM_BYTES = 1 << 20
 TRIM_INTERVAL = 60.0
-"""Adding less than `TRIM_BYTES` scans the cache only once in this many seconds."""
+"""Seconds between scans of the cache, as long as each addition is smaller than `TRIM_BYTES`."""
 MAX_RESERVED_BYTES = 256 << 20
 LOCK_TIMEOUT = 30.0
 """Seconds to wait for a directory that another process is evicting."""
 TEMPORARY_PREFIX = "tmp-"
 ENTRY_NAME = re.compile(rf"{TEMPORARY_PREFIX}[0-9a-f]{{16}}|[0-9a-f]{{64}}")
 NESTED_SIZE_FILE = "nested-size"
-"""Holds the bytes in an entry's subdirectories, which may have too many files to scan."""
+"""The name of a file that records the total size of an entry's subdirectories.
+
+Those subdirectories may have too many files to scan.
+"""
 
 
 class EntryLock:
@@ -158,7 +161,11 @@ class Cache:
             return None
 
     def remember(self, key: str, digest: str, record: bytes) -> None:
-        """Link a source's key to a locked dataset. A failure only costs another preparation."""
+        """Record that the source with this key was prepared as the dataset ``digest``.
+
+        The caller must hold that dataset. Write errors are ignored, because a missing record only means
+        that the source is prepared again.
+        """
         link, path = self.directory / "sources" / key, self.path(digest) / f"{key}.json"
         with contextlib.suppress(OSError):
             write_atomic(path, record)
@@ -207,7 +214,10 @@ class Cache:
 
 
 class Reservation:
-    """Makes room for data that arrives in pieces. That scans the cache, so it reserves ahead."""
+    """Makes room in the cache for data that arrives in pieces.
+
+    Making room scans the whole cache, so a reservation asks for more than the next piece needs.
+    """
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
@@ -225,7 +235,10 @@ class Reservation:
 
 
 def _lock(path: Path, kind: int) -> int | None:
-    """Return a descriptor that locks a directory; None if it is locked, or was just replaced."""
+    """Lock a directory without waiting, and return the descriptor that holds the lock.
+
+    The result is None if another process holds a conflicting lock, or has just evicted the directory.
+    """
     # A file is locked instead of the directory, which NFS cannot open for writing.
     descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o666)
     try:

@@ -1,8 +1,22 @@
 """The order in which an epoch visits the training rows.
 
-The blocks are permuted, and then the rows within each window of a few consecutive blocks. As the
-writer made every block a random sample of all rows, so is every minibatch. Reading is sequential,
-and the rows at any position are found without computing those before it.
+An epoch permutes the blocks, groups consecutive blocks into windows, and permutes the rows within each
+window. The writer made every block a random sample of all rows, so every minibatch is a random sample
+too, although the blocks are read one after the other.
+
+Invariant: the row at a position depends only on the seed, the epoch and the sizes of the blocks, and
+the positions of an epoch map one-to-one to the rows. The scheduler hands out ranges of positions, and
+each worker computes the rows of its range without computing the earlier windows. As long as every
+position is trained once, so is every example, however many workers there are and whichever of them
+fail. If each worker shuffled with a generator of its own, a range that moved to another worker would
+repeat some examples and omit others.
+
+For example, take three blocks of 3,000 rows, so that each window is one block, and suppose that epoch
+4 permutes them to (2, 0, 1). Positions 3,000 to 5,999 are then a permutation of block 0. Worker A gets
+positions 3,100 to 3,163, shuffles only that window, and takes its entries 100 to 163. If A dies,
+worker B gets the same positions and computes the same 64 rows.
+
+Text is the exception: its examples are drawn with replacement, though just as reproducibly.
 """
 
 from __future__ import annotations
@@ -19,16 +33,23 @@ from nodes.run import BLOCK_ORDER_STREAM, EPOCH_STREAM, sample_with_replacement,
 
 MIN_WINDOW_ROWS = 2048
 MAX_WINDOW_BLOCKS = 16
-"""Blocks with few rows, such as large images, are mixed, so that minibatches differ by epoch."""
+"""The most blocks whose rows are shuffled together.
+
+If a block has few rows, as with large images, shuffling it alone would give nearly the same minibatches
+in every epoch.
+"""
 PREFETCH_BLOCKS = 16
-"""Blocks to read ahead. More are requested when half are used: each request starts a thread."""
+"""The number of blocks to read ahead.
+
+Each request starts a thread, so more blocks are requested only after half of them were used.
+"""
 SAMPLED_WINDOW_ROWS = 1 << 14
 
 Indices = npt.NDArray[np.int64]
 
 
 class EpochOrder:
-    """One epoch's order of the training rows; a function of the arguments alone.
+    """The order of the training rows in one epoch, which depends only on the arguments.
 
     Args:
         seed: The run's seed.
@@ -70,7 +91,10 @@ class EpochOrder:
         return parts[0] if len(parts) == 1 else np.concatenate([np.zeros(0, np.int64), *parts])
 
     def take_blocks_ahead(self) -> list[int]:
-        """Return the blocks to prefetch, if any are due: the window's own, and some that follow."""
+        """Return the blocks of the current window and the next ones, for the caller to prefetch.
+
+        The result is empty if an earlier call already returned enough blocks for this window.
+        """
         window = self._current[0]
         if self._samples is not None or window in self._announced:
             return []

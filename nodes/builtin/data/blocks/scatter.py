@@ -20,7 +20,10 @@ from nodes.builtin.data.encoded import Encoded, Sparse, offsets
 from nodes.run import SCATTER_STREAM, shuffle
 
 PIECE_BYTES = 2 << 20
-"""A run is written in pieces, because touching fresh memory costs more than copying."""
+"""The size of the pieces in which a run is written.
+
+Allocating memory for a shuffled copy of the whole run would cost more than the copying itself.
+"""
 
 
 class RowBuffer:
@@ -92,7 +95,7 @@ class Scatter:
             self._spill(rest)
         count = len(self._runs)
         for group in reversed(range(count)):
-            # Each run rounds differently, or those with few rows would fill the same groups.
+            # Each run rounds differently. Otherwise all runs with few rows would fill the same groups.
             keep = [(run.rows * group + number) // count for number, run in enumerate(self._runs)]
             rows = _Run.pop(self._runs, keep)
             if len(rows):

@@ -9,7 +9,10 @@ from nodes.builtin.data.blocks.store import BlockStore
 
 
 class BlockFiles(Mapping[str, Path]):
-    """The manifest's and the blocks' files by content hash; a lookup verifies or repairs its file."""
+    """Maps the content hash of the manifest and of each block to its file.
+
+    A lookup verifies the file, and repairs it if it is damaged.
+    """
 
     def __init__(self, store: BlockStore) -> None:
         self._store = store

@@ -129,7 +129,7 @@ class BlockStore:
             return False
 
     def prefetch(self, blocks: Iterable[BlockInfo]) -> None:
-        """Load some blocks in the background, instead of those that were requested before.
+        """Load blocks in the background, replacing any earlier request that is still pending.
 
         The thread ends when they are loaded, or after `close`.
         """
@@ -198,8 +198,8 @@ class BlockStore:
     def _restore(self, digest: str) -> bytes:
         """Fetch a missing or damaged file, verify it, and store it if there is room.
 
-        Otherwise it is fetched again in the next epoch. Evicting this dataset's other blocks would
-        gain nothing, because every epoch reads all of them.
+        A file that does not fit is fetched again in the next epoch. Evicting this dataset's other
+        blocks would gain nothing, because every epoch reads all of them.
         """
         path = self.path(digest)
         if self.fetch is None:

@@ -23,7 +23,7 @@ from nodes.errors import DataError
 SAMPLE_IMAGES = 256
 """The images, or frames of videos, that a step is fitted to."""
 DEFAULT_AREA = 64 * 64
-"""The most pixels per image if no step sets the size. A CPU trains on that in minutes."""
+"""The most pixels per image if no step sets the size. At this size, a CPU trains in minutes."""
 THUMBNAIL_SIDE = 256
 BACKGROUNDS = (255, 0, 128)
 """The gray levels to put behind transparent images, preferred ones first."""
@@ -33,7 +33,10 @@ MIN_CONTRAST = 32
 
 @dataclass(frozen=True)
 class _Traits:
-    """What one image says about the format; ``contrast`` is by background, if it is transparent."""
+    """The properties of one image that influence the choice of the `ImageFormat`.
+
+    ``contrast`` has the image's contrast with each of `BACKGROUNDS`, or is None if the image is opaque.
+    """
 
     size: tuple[int, ...]
     color: bool

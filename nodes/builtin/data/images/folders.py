@@ -123,7 +123,10 @@ def _arrange(directory: Path, names: Sequence[str]) -> dict[SplitName, dict[str,
 
 
 def _skip_wrappers(names: Sequence[str], depth: int) -> int:
-    """Return the first level from ``depth`` on that is not just one directory around several."""
+    """Return the directory level of the classes, skipping wrapper directories from ``depth`` on.
+
+    A wrapper is the only directory at its level, such as "photos" in photos/cat and photos/dog.
+    """
     level = depth
     while len(groups := _group(names, level)) == 1:
         if _split_of(*groups):

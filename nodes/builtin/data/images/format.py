@@ -1,4 +1,7 @@
-"""How an image or video becomes a fixed number of features; fitted once, and stored in the model."""
+"""Describes how an image or a video becomes a fixed number of features.
+
+The format is fitted once to the training files, and is stored in the model.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.config import Section
 
 MAX_THREADS = 8
-"""Each thread holds one decoded image at its full size."""
+"""The most threads that decode files. Each thread holds one decoded image at its full size."""
 BATCH_VALUES = 1 << 22
 """The number of pixel values to decode at a time."""
 MAX_BATCH_ROWS = 256
@@ -151,7 +154,7 @@ class ImageFormat(Section):
 
     @property
     def steps(self) -> tuple[StepConfig, ...]:
-        """Pipeline steps that give this format for any data."""
+        """The explicit pipeline steps that reproduce this format, whatever data they are fitted to."""
         keys = {"channels": self.channels, "background": self.background}
         first = (
             Step("decode_video", frames=self.frames, channels=self.channels)

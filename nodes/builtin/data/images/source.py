@@ -42,7 +42,11 @@ class ImageSource(Source):
 
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
-        """Decode the files: with labels those of the test split or the only one, and otherwise all."""
+        """Decode the files as a model's inputs.
+
+        An evaluation reads the directory's test split, or the nearest substitute. A prediction reads
+        all files.
+        """
         path, image = self.data, model_format(self.data, schema)
         video, y, skip = image.frames is not None, None, None
         if not options.labeled:
@@ -118,7 +122,10 @@ def _find_splits(config: DataConfig) -> dict[SplitName, LabeledFiles]:
 
 
 def find_split(directory: Path, split: SplitName, *, video: bool) -> LabeledFiles:
-    """Return a directory's ``split`` if it has that, and otherwise its nearest substitute."""
+    """Return the files of a directory's ``split``.
+
+    If the directory lacks that split, its validation, test or training split is used, in this order.
+    """
     splits = find_classes(directory, video=video)
     order: tuple[SplitName, ...] = (split, "validation", "test", "train")
     chosen = next(name for name in order if name in splits)
@@ -189,7 +196,11 @@ def _list_inputs(path: Path, *, video: bool) -> list[str]:
 def _read(
     path: Path, files: Sequence[str], image: ImageFormat, *, skip: bool | None
 ) -> Iterator[Batch]:
-    """Decode files in batches. Without ``skip``, files after a bad one are only checked."""
+    """Decode files in batches, and report the unusable ones at the end.
+
+    Unless ``skip`` is true, nothing is yielded after the first bad file. The remaining files are still
+    decoded, so that one error can list all bad files.
+    """
     problems: dict[str, str] = {}
     with Progress(f"decoding {path.name}", len(files), "files") as progress:
         for start in range(0, len(files), image.batch_rows):

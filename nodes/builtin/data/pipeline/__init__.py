@@ -5,5 +5,9 @@ the resulting `fitted.FittedPipeline` transforms record batches. `inference` dec
 of the columns, and `inputs` reads them. An array is a single vector column, which needs only `scaling`.
 That module and `config` do not import pyarrow.
 
+`defaults` chooses the steps for columns that have none, and `sparse_choice` decides whether the data
+needs a sparse model. `operations` implements the steps, `values` has the forms that columns take
+between them, and `hashing` computes ids. Splitting and labels are handled in `tabular`.
+
 A new step needs its keys in `config`, and an `Operation` in the union of `fitted`.
 """

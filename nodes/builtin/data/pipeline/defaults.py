@@ -20,35 +20,41 @@ from paramserver.base import Doubles
 Scaling = bool | Literal["min_max"]
 
 MARGIN = 2.0
-"""Standard deviations beyond the training range up to which a number is extrapolated."""
+"""How far a value may lie beyond the training range before it is clipped, in standard deviations."""
 LONG_TAIL = 1.5
 """A column is long-tailed if its standard deviation is this many times what its quartiles suggest."""
 MAX_LEVELS = 32
 """Integers with up to this many distinct values, such as hours, are also one-hot encoded."""
 ROWS_PER_LEVEL = 30
-"""Training rows that such a value needs on average."""
+"""The mean number of training rows per distinct value that an integer column needs to be one-hot."""
 ROWS_PER_BIN = 250
-"""Training rows for each interval of a piecewise linear encoding; more intervals would overfit."""
+"""The training rows per interval of a piecewise linear encoding. More intervals would overfit."""
 MIN_BINS, MAX_BINS = 4, 48
 MAX_EXTRA_FEATURES = 512
 MAX_EXTRA_CELLS = 1 << 26
-"""Limits on the piecewise linear features of tabular data, and on their number times its rows."""
+"""The limit on the number of piecewise linear features times the number of training rows."""
 MAX_LEVEL_FEATURES = 1024
 """The limit on the one-hot features of all integer columns together."""
 MANY_NUMBERS = 256
-"""With more numeric columns, a long-tailed one gets its quantile instead of a second feature."""
+"""The number of numeric columns above which a long-tailed column is replaced by its quantile.
+
+With fewer columns, the quantile is added as a second feature.
+"""
 MAX_CATEGORIES = 1000
 MAX_CATEGORY_FEATURES = 8192
-"""Limits on the one-hot features of one categorical column, and of all together."""
+"""The limit on the one-hot features of all categorical columns together."""
 MAX_TOKENS = 4096
 WORD_NGRAMS, CHAR_NGRAM = (1, 2), 4
 MAX_SHORT_TEXT = 300
-"""A sparse model reads words and their pairs, and character n-grams up to this mean size in bytes."""
+"""The mean size in bytes up to which a sparse model also reads a text's character n-grams.
+
+It always reads the words and the pairs of words.
+"""
 
 
 @dataclass(frozen=True)
 class Defaults:
-    """The rules for one dataset. They depend on its size, but never on its labels.
+    """Chooses the default steps for one dataset. The choice depends on its size, never on its labels.
 
     Attributes:
         rows: The number of training rows, of which the fitted rows may be a sample.
@@ -65,7 +71,10 @@ class Defaults:
     sparse: bool = False
 
     def steps(self, name: str, column: Column, value: Value) -> list[Step]:
-        """Return steps that bring a column closer to features; their results get defaults too."""
+        """Return the next default steps for a column.
+
+        The caller asks again for each resulting column that is not yet a feature.
+        """
         if (self.sparse or column.kind == "id") and (steps := self._ids(name, column, value)):
             return steps
         match column.kind, value:
@@ -98,7 +107,7 @@ class Defaults:
         return [Step("sparse", name)]
 
     def _ids(self, name: str, column: Column, value: Value) -> list[Step]:
-        """Return the steps that make ids of a column; none if it has numbers, dates or images."""
+        """Return the steps that turn a column into ids, or no steps if its type cannot become ids."""
         match column.kind, value:
             case "category" | "id", _:
                 return [Step("ids", name)]
@@ -153,7 +162,11 @@ class Defaults:
 
 
 def _date(name: str, seconds: Doubles) -> list[Step]:
-    """Extract the calendar cycles that training covers; a later date would be new to the others."""
+    """Return the step that extracts the elapsed time and the calendar parts of a date column.
+
+    A part is extracted only if the training dates span its cycle. For example, the month needs about a
+    year of dates, since later dates would otherwise have months that the model has never seen.
+    """
     known = seconds[~np.isnan(seconds)]
     days = np.ptp(known) / DAY if len(known) else 0.0
     cycles: dict[DatePart, float] = {"month": 360, "weekday": 6, "hour": 0}

@@ -99,7 +99,7 @@ class Column:
 
 
 def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
-    """Update a schema in place to that after an operation, and return the names of its results.
+    """Apply an operation to ``schema`` in place, and return the names of the columns that it adds.
 
     Raises:
         ValueError: The operation does not fit the schema.
@@ -209,7 +209,7 @@ class FittedPipeline(Section):
 
     @cached_property
     def _fields(self) -> set[str]:
-        """Those of them that have one id per row."""
+        """The names of the `id_columns` that have exactly one id per row."""
         lists = {one.name for one in self.inputs if one.kind in ("tokens", "list", "sparse")}
         return {
             name
@@ -219,7 +219,10 @@ class FittedPipeline(Section):
 
     @cached_property
     def _feature_ids(self) -> dict[str, Ints]:
-        """The id of each feature of a column of sparse features, and then that of a row with none."""
+        """The ids that stand for the features of each column of sparse features.
+
+        Each array has one id per feature, and a last id for rows that have none of the features.
+        """
         return {
             name: hash_strings(pa.array([*c.steps[-1].feature_names(), f"{name}:none"])).view(
                 np.int64
@@ -269,7 +272,7 @@ class FittedPipeline(Section):
         return names
 
     def describe(self) -> list[str]:
-        """Return the schema after every step as lines of a table: the columns that each changed."""
+        """Return the lines of a table that shows which columns each step added, changed or removed."""
         rows = [("step", "column", "type", "made by")]
         for index, schema in enumerate(self.schemas):
             label = self.stages[index - 1].name if index else "input"
@@ -373,7 +376,10 @@ def _not_finite(name: str, rows: np.typing.NDArray[np.int64]) -> CellError:
 
 
 def _to_ids(features: Ragged, ids: Ints, *, field: bool) -> Ragged:
-    """Replace sparse features by their ``ids``; in a ``field``, a row without one gets the last."""
+    """Replace the indices of sparse features by their ``ids``.
+
+    If ``field`` is true, every row needs exactly one id, so a row without a feature gets ``ids[-1]``.
+    """
     if not field:
         return Ragged(features.indptr, ids[features.indices], features.values)
     chosen = np.full(features.row_count, ids[-1])
@@ -382,7 +388,10 @@ def _to_ids(features: Ragged, ids: Ints, *, field: bool) -> Ragged:
 
 
 def _count_unknown(cells: Ragged, known_ids: KnownIds) -> int:
-    """Count the rows that have ids, but no known one. Most texts have some new word or pair."""
+    """Count the rows that have ids, none of which the model knows.
+
+    Rows with only some unknown ids are not counted, because most texts have a new word or pair.
+    """
     ids, lengths = cells.indices.astype(np.int64, copy=False), np.diff(cells.indptr)
     unknown = lengths > 0
     unknown[unknown] = ~known_ids(ids[cells.indptr[:-1][unknown]])  # the first id settles most rows
@@ -392,7 +401,10 @@ def _count_unknown(cells: Ragged, known_ids: KnownIds) -> int:
 
 
 def _concatenate(parts: Sequence[tuple[Ragged, int]], width: int | None) -> Sparse:
-    """Join sparse matrices side by side, each at its first column; without a width they hold ids."""
+    """Join sparse matrices side by side. Each part comes with the offset of its first column.
+
+    If ``width`` is None, the indices are int64 ids instead of column numbers.
+    """
     indptr = reduce(np.add, (part.indptr for part, _ in parts))
     indices = np.empty(indptr[-1], "i4" if width else "i8")
     values, cursor = np.empty(indptr[-1], np.float32), indptr[:-1].copy()

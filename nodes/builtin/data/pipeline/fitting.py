@@ -37,7 +37,7 @@ from nodes.errors import DataError
 from paramserver.base import did_you_mean
 
 ID_SAMPLE_ROWS = 1000
-"""The rows of a text or category by which its default steps in a sparse model are chosen."""
+"""The number of rows from which a sparse model's default steps for a column of strings are chosen."""
 
 FITTERS: dict[StepType, type[Operation]] = {
     step: operation
@@ -124,7 +124,7 @@ def fit_pipeline(
 
 
 class _Fitter:
-    """The training rows as they pass through the steps.
+    """Fits one step at a time, and keeps the sample's columns as the steps so far have left them.
 
     A source column becomes an input when a step first reads it, so that the step can decide its type
     and prediction needs no column that training left out.

@@ -31,17 +31,26 @@ from nodes.builtin.data.readers.tabular.cells import (
 from paramserver.base import Doubles, Floats, pluralize
 
 FEW_VALUES = 20
-"""Up to this many distinct values are never identifiers, free text or malformed numbers."""
+"""A column with at most this many distinct values is never an identifier or free text.
+
+If it mixes numbers and words, it holds categories rather than numbers with errors.
+"""
 MAX_MALFORMED = 0.1
-"""If fewer of a column's distinct strings are not numbers (or not dates), those are errors."""
+"""The share of a column's distinct strings that may fail to parse as numbers or as dates.
+
+Below this share, those strings are errors. From this share on, the column is not of that type.
+"""
 MAX_EXAMINED = 2000
-"""Distinct strings that the rules look at."""
+"""The most distinct strings of a column that type inference examines."""
 MAX_DATES_EXAMINED = 200
-"""Distinct strings on which every date format is tried."""
+"""The most distinct strings on which every date format is tried."""
 REPEATED = 5
-"""Occurrences from which a value counts as a category that can be learned from."""
+"""The number of times that a value must occur for a model to learn from it as a category."""
 MIN_HASH_SPREAD = 2.0**61
-"""Half the interquartile range of 63-bit hashes. For times in nanoseconds, it would be 73 years."""
+"""The interquartile range above which a column of integers is taken to hold hashes.
+
+It is half of the range expected of 63-bit hashes. Times in nanoseconds would have to span 73 years.
+"""
 
 _IDENTIFIER = "looks like an ID or a name"
 _MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
@@ -71,7 +80,7 @@ class InferredType:
 
     @property
     def is_plain_identifier(self) -> bool:
-        """True if it is left out as an identifier, and there is no more to say about it."""
+        """True if the column is left out as an identifier, and its remark says nothing else."""
         return self.remark.startswith(_IDENTIFIER)
 
 
@@ -152,7 +161,10 @@ def with_numbers(array: pa.Array | pa.ChunkedArray, spelling: InferredType | Non
 
 
 def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
-    """Return the first names of images or videos in a column, if that is what it mostly has."""
+    """Return the names of image and video files among a column's first cells.
+
+    The result is empty unless more than half of those cells are such names.
+    """
     first = strings[:MAX_EXAMINED].drop_null()[:FEW_VALUES].to_pylist()
     files = [cell for cell in first if is_image(cell) or is_video(cell)]
     return files if 2 * len(files) > len(first) else []
@@ -200,7 +212,10 @@ def _identifier_remark(distinct: int, rows: int) -> str:
 
 
 def _distinct_strings(array: pa.Array) -> tuple[pa.Array, Ints, pa.Array]:
-    """Return a column's distinct strings, their counts, and a sample of them without "NA"."""
+    """Return a column's distinct strings, their counts, and the strings to examine.
+
+    The last array has at most `MAX_EXAMINED` of the distinct strings, and no tokens such as "NA".
+    """
     encoded = inputs.read_strings(array).distinct()
     valid = cells.to_mask(encoded.dictionary.is_valid())
     distinct = encoded.dictionary.filter(valid)

@@ -30,7 +30,10 @@ from paramserver.config import Section
 
 MAX_QUOTED_LENGTH = 60
 _ROUNDED_INTEGER = r"^-?[1-9](\.\d+)?[eE]\+1[5-9]$"
-"""A large integer as pandas and spreadsheets write its float. Hexadecimal ids have no plus sign."""
+"""Matches a large integer that pandas or a spreadsheet has written as a float, such as 1.2e+18.
+
+The plus sign is required, so that a hexadecimal id such as 1e18 does not match.
+"""
 
 
 class Input(Section):
@@ -130,7 +133,7 @@ class Input(Section):
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
     def _read_codes(self, strings: pa.Array, report: ValueCounts) -> pa.Array:
-        """Parse numeric codes without rounding; those that are too long for that stay strings."""
+        """Parse numeric codes exactly. If a code is too long for that, the column stays strings."""
         if (numbers := cells.exact_numbers(strings)) is not None:
             return numbers
         self._read_numbers(strings, report)  # this rejects words

@@ -26,7 +26,7 @@ CHUNK_VALUES = 1 << 17
 CONSTANT_TOLERANCE_EPS = 16
 """A feature is treated as constant if its range is at most this many epsilons of its magnitude."""
 MIN_RANGE = 1e-150
-"""Likewise below this range, whose square would underflow."""
+"""A feature is also constant if its range is at most this, since the variance would underflow."""
 
 
 def _from_base64(value: object) -> object:
@@ -132,7 +132,7 @@ class Transform:
 
 
 def chunks(x: RawFeatures) -> Iterator[tuple[int, npt.NDArray[Any]]]:
-    """Yield the rows of ``x`` as arrays of about `CHUNK_VALUES` values, each after its first row."""
+    """Yield ``x`` in chunks of about `CHUNK_VALUES` values, as pairs of a first row index and rows."""
     rows = max(CHUNK_VALUES // max(math.prod(x.shape[1:]), 1), 1)
     for start in range(0, len(x), rows):
         yield start, np.asarray(x[start : start + rows])

@@ -18,23 +18,29 @@ from nodes.builtin.data.pipeline.operations.text import Tokenize
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Strings, Tokens, Value, ValueCounts
 
 MAX_DENSE_INDEX = 1 << 16
-"""Sparse rows with larger indices are taken to be hashed, so that new ones keep appearing."""
+"""The largest index of sparse rows for a dense model.
+
+Larger indices are taken to be hashes, so later data will keep bringing new indices.
+"""
 MAX_DENSITY = 0.1
-"""Rows that have a larger share of all indices are not sparse, however they are stored."""
+"""The largest share of all indices that an average row may have for the data to count as sparse."""
 MAX_RARE_SHARE = 0.1
-"""The share of rows whose category repeats but may go without a one-hot feature."""
+"""The largest share of rows that a dense model may leave without a feature for their category.
+
+Only categories that repeat count, since nothing can be learned from the others.
+"""
 MIN_TEXT_ROWS = 1000
-"""With fewer rows, a vocabulary costs nothing."""
+"""The number of training rows from which data that is mostly text gets a sparse model."""
 MIN_PAIRS = 10
-"""Values that a sample must have exactly twice, to estimate how often values repeat."""
+"""The number of values that must occur exactly twice in a sample to estimate how often ids repeat."""
 MIN_REPEATS = 2.0
-"""Other rows with the same id that a row needs on average, for there to be something to learn."""
+"""The mean number of other rows that must share a row's id for a model to learn from the ids."""
 
 _ID_LIST_NAME = re.compile(r"(?i:(^|[\W_])(ids|items|tokens|tags|history)$)|[a-z]I[dD]s$")
 
 
 def with_ids(inferred: InferredType, array: pa.Array | pa.ChunkedArray, rows: int) -> InferredType:
-    """Return a column's type for a sparse model, which has a use for more ids than a dense one.
+    """Return a column's type for a sparse model, which reads more columns as ids than a dense model.
 
     Args:
         inferred: Its type for a dense model.
@@ -54,7 +60,10 @@ def with_ids(inferred: InferredType, array: pa.Array | pa.ChunkedArray, rows: in
 
 
 def _repeats(sample: Strings, rows: int) -> bool:
-    """Return True if values repeat in all ``rows``, as users do in a long log and row ids do not.
+    """Estimate from a sample whether values repeat in the whole data, which has ``rows`` rows.
+
+    For example, the users in a long log repeat, even if most occur only once in the sample. Row ids do
+    not.
 
     By Good (1953), a value that a sample has once is expected 2 n₂ / n₁ times in another of its size.
     """

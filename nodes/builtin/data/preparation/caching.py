@@ -22,9 +22,12 @@ from nodes.errors import DataError
 from paramserver.base import content_hash, echo, record_echo, suppress_echo
 
 MAX_HASHED_BYTES = 16 << 20
-"""Smaller files are identified by their content: they can change within one tick of the clock."""
+"""Files up to this size are identified by their content instead of their modification time.
+
+A small file can be rewritten within one tick of the file system's clock.
+"""
 MAX_VERIFIED_BYTES = 256 << 20
-"""A smaller dataset is verified when it is found in the cache, a larger one as it is read."""
+"""A cached dataset up to this size is verified at once. A larger one is verified as it is read."""
 
 
 def load_prepared(
@@ -129,7 +132,7 @@ def _describe(path: str, ancestors: set[tuple[int, int]]) -> Iterator[str]:
 
 @functools.cache
 def _code_version() -> str | None:
-    """Identify this package's code, so that neither an upgrade nor an edit finds stale data."""
+    """Return a hash of the data package's code, so that an upgrade or an edit invalidates the cache."""
     return identify_files(sorted(Path(__file__).parent.rglob("*.py")))
 
 

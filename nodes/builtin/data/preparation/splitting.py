@@ -15,7 +15,10 @@ from nodes.run import TEST_SPLIT_STREAM, VALIDATION_SPLIT_STREAM, shuffle
 TRAIN, VALIDATION, TEST = 0, 1, 2
 SPLIT_CODES: dict[SplitName, int] = {"train": TRAIN, "validation": VALIDATION, "test": TEST}
 STRATUM_ROWS = 1 << 16
-"""The fraction is held out of every this many consecutive rows of a class."""
+"""The number of consecutive rows of a class that form a stratum.
+
+The held-out fraction is drawn from each stratum separately, which bounds the memory for the draw.
+"""
 
 Counts = Sequence[int] | npt.NDArray[np.integer]
 

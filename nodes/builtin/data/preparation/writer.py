@@ -253,7 +253,7 @@ class BlockWriter:
         return (low, high), moments
 
     def _training_blocks(self) -> Iterator[_Written]:
-        """Write the shuffled rows; each group is read while the one before it is written."""
+        """Write the shuffled rows, reading the next group while the current group is written."""
         pending: Iterator[_Written] = iter(())
         for rows, order in self._scatter.groups():
             count = min(math.ceil(rows.nbytes / BLOCK_BYTES), len(rows))

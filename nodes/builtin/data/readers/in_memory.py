@@ -103,7 +103,11 @@ def is_batched(data: object) -> bool:
 
 
 def peek(batches: Iterable[Any]) -> tuple[bool, Iterator[Any]]:
-    """Return whether ``batches`` has minibatches, not data frames, and an iterator over all of it."""
+    """Look at the first item of ``batches`` without losing it.
+
+    The result is a flag that is True for minibatches and False for data frames, and an iterator over
+    all items, including the first.
+    """
     rest = iter(batches)
     first = list(islice(rest, 1))
     return any(isinstance(item, list | tuple) for item in first), chain(first, rest)

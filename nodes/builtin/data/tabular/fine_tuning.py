@@ -16,7 +16,10 @@ from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
 
 MAX_OUTSIDE = 0.25
-"""A column is fitted anew if more of its rows are far outside the model's range, or unreadable."""
+"""The share of a column's rows that may be unreadable or far outside the model's range.
+
+Above this share, the column's steps are fitted anew instead of being inherited.
+"""
 
 
 def inherit_pipeline(

@@ -30,7 +30,10 @@ from paramserver.base import pluralize
 
 DEFAULT_LABEL = "label"
 SPARSE_CHUNK_ROWS = 1 << 16
-"""Arrow's maps have 32-bit offsets, so a large matrix needs several."""
+"""The rows per chunk of a converted sparse matrix.
+
+Arrow's map arrays have 32-bit offsets, so a large matrix does not fit into a single array.
+"""
 
 
 def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:

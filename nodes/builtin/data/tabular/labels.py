@@ -20,7 +20,7 @@ from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
 
 MAX_DISTINCT_LABELS = 1 << 17
-"""Counting stops here: no classification has as many classes."""
+"""The number of distinct labels at which counting stops, since no classifier has so many classes."""
 BOOLEANS = ("false", "true")
 
 
@@ -43,7 +43,10 @@ def count_labels(data: ParsedRows, label: str, columns: Iterator[pa.Array]) -> C
 
 
 def only_numbers(labels: Collection[str]) -> bool:
-    """Return True if "NA" and the like mean a missing label. Among words, they name a class."""
+    """Return True if all labels are numbers or booleans, apart from tokens such as "NA".
+
+    Such a token then means a missing label. Among labels that are words, it names a class.
+    """
     present = [text for text in labels if not is_missing_token(text)]
     return bool(present) and all(
         parse_number(text) is not None or text.lower() in BOOLEANS for text in present
@@ -83,7 +86,10 @@ def _first_row(data: ParsedRows, name: str, text: str) -> int:
 
 
 def missing_labels(column: pa.Array, encoder: LabelEncoder | None) -> npt.NDArray[np.bool_]:
-    """Return a mask [rows] of the labels that are empty, or are "NA" and the like and no class."""
+    """Return a mask [rows] of the missing labels.
+
+    A label is missing if it is empty, or if it is a token such as "NA" that does not name a class.
+    """
     if encoder is None and pa.types.is_string(column.type):
         return missing_tokens(column)
     missing = column.is_null()

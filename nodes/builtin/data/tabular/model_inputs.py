@@ -1,4 +1,4 @@
-"""Applies a model's preprocessing to later tabular data: to predict, evaluate or hold it out."""
+"""Applies a model's preprocessing to other tabular data: for prediction, evaluation or a test split."""
 
 from __future__ import annotations
 

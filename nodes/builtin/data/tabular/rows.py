@@ -1,4 +1,4 @@
-"""One pass over the data's rows, which accounts for every row that is left out."""
+"""Reads the rows of tabular data in one pass, and accounts for every row that is left out."""
 
 from __future__ import annotations
 

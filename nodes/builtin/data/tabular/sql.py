@@ -67,7 +67,7 @@ class Query:
 
     @property
     def parts(self) -> Sequence[Query]:
-        """The query itself."""
+        """A list of only this query, which is its own single part."""
         return [self]
 
     @property

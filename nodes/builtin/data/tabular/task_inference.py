@@ -39,7 +39,8 @@ class LabelSummary:
 def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     """Read the label column of the first batch of `data.path`, which is all of a small file.
 
-    If those labels are sorted integers, which may be few only at the start, all are read.
+    If that batch has a few numbers in consecutive runs, the file may be sorted by its label and have
+    many more values later. The whole column is then read.
 
     Args:
         config: The `data` section so far.
@@ -97,5 +98,5 @@ def _is_sorted_classes(values: Doubles) -> bool:
 
 
 def _some_distinct(column: pa.Array) -> pa.Array:
-    """Return distinct values of a batch: all if they are few, and else enough to show that."""
+    """Return up to 1,024 distinct values of a batch, which is enough to tell few classes from many."""
     return pc.unique(pc.list_flatten(column) if pa.types.is_list(column.type) else column)[:1024]

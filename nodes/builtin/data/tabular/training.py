@@ -135,7 +135,7 @@ def _check_held_out_files(config: DataConfig, path: Path) -> None:
 
 
 class _TrainingRows:
-    """Parsed tabular data with its classes, and the number of usable rows of each.
+    """The parsed rows of `data.path`, with their column formats, their classes and the class counts.
 
     Args:
         name: The dataset's name, for messages.
@@ -170,7 +170,20 @@ class _TrainingRows:
             reader.finish()  # this raises an error that says why no row remains
 
     def fit(self, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
-        """Fit the pipeline to training rows, and print what the user should know about it."""
+        """Fit the pipeline to training rows, and print what the user should know about it.
+
+        Invariant: every statistic and vocabulary comes from training rows only. Otherwise information
+        from the held-out rows would leak into the features, and their metrics would look better than
+        the model's results on new data. `_sample` therefore assigns the splits first and keeps only
+        training rows, and `write` later repeats the same assignment with a new `Splitter`.
+
+        For example, suppose that the training rows have the ages 20, 30 and 40, and a test row has the
+        age 90 and the only city "Oslo". A missing age is imputed as the median 30, not 35, and "Oslo"
+        gets no one-hot feature, just like a city that first appears in prediction.
+
+        Only the list of classes and the spelling of numbers and dates are taken from all rows, because
+        every row must be readable.
+        """
         config, base, rows = self.config, self.base, self._splitter().sizes["train"]
         sample = self._sample(rows)
         sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
@@ -234,7 +247,10 @@ class _TrainingRows:
         reader.finish()
 
     def _stores_text(self, source: TabularData) -> bool:
-        """Return True if a format with types has labels such as "1" or "true" as strings."""
+        """Return True if a Parquet file stores labels such as "1" or "true" as strings.
+
+        Predictions then return those labels as strings too.
+        """
         encoder, typed = self.target.encoder, self.config.kind == "parquet" and not self.config.sql
         if not typed or encoder is None or not labels.only_numbers(encoder.names):
             return False
@@ -242,7 +258,7 @@ class _TrainingRows:
         return stored is not None and is_string(plain_array(stored).type)
 
     def _sample(self, rows: int) -> pa.Table:
-        """Return all of the ``rows`` training rows if they are few, and else a uniform sample."""
+        """Return a uniform sample of the ``rows`` training rows, or all of them if they are few."""
         first = next(self.data.batches())
         # Numbers and dates count as 8 bytes, so that the sample is the same in every file format.
         parsed = {name for name, one in self.formats.items() if one.input.kind != "category"}

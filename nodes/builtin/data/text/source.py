@@ -164,7 +164,7 @@ def read_text(path: Path, encoding: str, vocabulary: str | None = None) -> tuple
 
 
 def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
-    """Yield a text in chunks of code points, each after its file and the number of its first line."""
+    """Yield a text in chunks, each as its file, the number of its first line, and its code points."""
     with Progress(f"reading {path.name}", unit="characters") as progress:
         for file in _files(path):
             line = 1

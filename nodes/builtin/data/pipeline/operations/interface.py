@@ -51,7 +51,7 @@ class Operation(Section):
         return len(self.feature_names())
 
     def feature_names(self) -> list[str]:
-        """Return the names of those features. A name has the same meaning in every fit."""
+        """Return the names of the result's features. A name has the same meaning in every fit."""
         return []
 
     @abstractmethod

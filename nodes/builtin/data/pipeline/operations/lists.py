@@ -176,7 +176,7 @@ class SelectSparse(Operation):
 def _search(
     indices: tuple[int, ...], entries: Ragged
 ) -> tuple[np.typing.NDArray[np.bool_], np.typing.NDArray[np.intp]]:
-    """Return which entries have one of the sorted ``indices``, and its position among them."""
+    """Return a mask of the entries whose index is in the sorted ``indices``, and its position."""
     padded = np.array((*indices, 0), np.int64)
     found = np.searchsorted(padded[:-1], entries.indices)
     return (found < len(indices)) & (padded[found] == entries.indices), found

@@ -34,7 +34,7 @@ from paramserver.config import PositiveInt, Text
 UNSPACED_SCRIPTS = r"[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]"
 """Characters of scripts that have no spaces between words; each counts as a word."""
 MAX_WORD_LENGTH = 32
-"""Characters of a word that are split into n-grams."""
+"""The number of leading characters of a word that are split into character n-grams."""
 
 
 class Tokenize(Operation):

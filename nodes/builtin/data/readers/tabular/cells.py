@@ -24,12 +24,12 @@ MISSING_TOKENS = frozenset(
 )
 """Lowercase spellings of a missing number. In a column of text, only "" is missing."""
 MAX_EXACT_INTEGER = 1 << 53
-"""From here on, a float64 stands for several integers."""
+"""The magnitude from which a float64 can no longer represent every integer."""
 TIMESTAMP = pa.timestamp("us")
 ISO = "%Y-%m-%d"
 
 PROBED_CELLS = 100
-"""Arrow is slow to reject many cells, so a cast is tried on this many first."""
+"""The number of cells on which a cast is tried first, because Arrow is slow to reject many cells."""
 
 _NUMBER = re.compile(r"(?i)^[+-]?((\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?|inf|infinity|nan)$", re.ASCII)
 Decimal = Literal[".", ","]
@@ -106,7 +106,11 @@ def to_text(values: pa.Array) -> pa.Array:
 
 
 def contains(cells: pa.Array, character: str) -> bool:
-    """Return False if no string has an ASCII character. Much faster than a search per string."""
+    """Return False if the ASCII ``character`` occurs in none of the strings.
+
+    This searches the array's whole buffer, which is much faster than a search per string. For a slice
+    of an array, it may therefore return True because of a string outside the slice.
+    """
     data = cells.buffers()[2]
     return data is not None and character.encode() in data.to_pybytes()
 
@@ -117,7 +121,7 @@ def any_match(cells: pa.Array, pattern: str) -> bool:
 
 
 def cast_numbers(cells: pa.Array, *, integers: bool) -> pa.Array | None:
-    """Parse plain numbers quickly; return None if a string is neither one nor a missing value.
+    """Parse plain numbers quickly. Return None if a string is neither a number nor a missing value.
 
     The result is int64 if ``integers`` is true and that is possible, and float64 otherwise.
     """
@@ -175,7 +179,10 @@ def parse_dates(cells: pa.Array, day: str) -> pa.Array:
 
 
 def find_date_formats(cells: pa.Array) -> list[str]:
-    """Return the formats that parse the most strings, best first; none unless that is over half."""
+    """Return the date formats that parse the most strings, in order of preference.
+
+    The result is empty unless these formats parse more than half of the strings.
+    """
     if 2 * sum(bool(_MAYBE_DATE.search(text)) for text in cells.to_pylist()) <= len(cells):
         return []
     with contextlib.suppress(pa.ArrowInvalid):

@@ -63,7 +63,7 @@ def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
 
 
 def simplify(values: pa.Array) -> pa.Array:
-    """Cast values to the one type of their family."""
+    """Cast values to the canonical type of their kind, such as int64 for all integer types."""
     if pa.types.is_dictionary(values.type):
         values = values.dictionary.cast(_simple_type(values.type.value_type), safe=False).take(
             values.indices

@@ -12,9 +12,13 @@ import duckdb
 import pyarrow as pa
 
 QUERY_MEMORY = "400MB"
-"""Fixed, because the order of a result without ORDER BY can depend on when DuckDB spills."""
+"""The memory limit of a query.
+
+It is the same on every machine, because the order of a result without ORDER BY can depend on when
+DuckDB spills to disk.
+"""
 MAX_THREADS = 2
-"""More would only wait for the consumer, and each needs buffers."""
+"""The number of DuckDB's parser threads. More threads would use memory and wait for the consumer."""
 FETCH_ROWS = 2048
 BATCH_BYTES = 16 << 20
 

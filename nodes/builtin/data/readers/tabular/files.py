@@ -61,7 +61,7 @@ class Files:
 
     @property
     def files(self) -> Sequence[Files]:
-        """These files themselves."""
+        """A list of only this object, since the rows depend on no other files."""
         return [self]
 
     @cached_property
@@ -142,7 +142,7 @@ class Files:
 
 
 class _Partition:
-    """A `PartReader` with further columns, in front of its own, that are constant."""
+    """Wraps a file's reader, and adds a constant column for each folder such as year=2024."""
 
     def __init__(self, part: PartReader, keys: Mapping[str, str]) -> None:
         self._part = part

@@ -67,7 +67,7 @@ class Frame:
 
     @property
     def parts(self) -> Sequence[Frame]:
-        """The frame itself."""
+        """A list of only this frame, which is its own single part."""
         return [self]
 
     def scan(

@@ -13,7 +13,10 @@ from nodes.errors import DataError
 
 MAX_DEPTH = 8
 MAX_FIELDS = 1000
-"""An object with more keys is a mapping, such as from IDs, and is not split into columns."""
+"""The most keys of an object that is split into columns.
+
+An object with more keys is likely a mapping, for example from ids to values.
+"""
 IMAGE_FIELDS = frozenset({"bytes", "path"})
 """The fields in which Hugging Face datasets store an image."""
 

@@ -34,7 +34,10 @@ class Selection:
 
 
 class MixedTypes(Exception):
-    """A reader parsed a column as numbers, which lost their spelling, and then found words in it."""
+    """Raised if a reader has parsed a column as floats and later finds text in it.
+
+    The floats have lost their spelling, so the data must be parsed again with the column as text.
+    """
 
 
 class ParsedRows:
@@ -200,7 +203,7 @@ def join_problems(problems: Sequence[str]) -> str:
 SAMPLE_BYTES = 32 << 20
 
 MIN_SAMPLE_ROWS = 1000
-"""A sample is limited to `SAMPLE_BYTES`, unless it would then have fewer rows than this."""
+"""The fewest rows of a sample. A sample of wide rows exceeds `SAMPLE_BYTES` to reach this number."""
 
 
 def sample_size(rows: int, nbytes: int, max_rows: int) -> int:

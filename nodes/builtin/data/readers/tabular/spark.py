@@ -15,9 +15,9 @@ from paramserver.base import translate_spark_errors
 CHUNK_BYTES = 2 << 20
 """The approximate maximum size of a serialized batch."""
 CHUNKS_PER_FETCH = 16
-"""The driver holds about this many of them at a time."""
+"""The approximate number of serialized batches that the driver holds at a time."""
 MAX_DENSIFIED = 1024
-"""A column of sparse vectors with more elements stays sparse."""
+"""The longest sparse vectors that are converted to dense lists. Longer vectors stay sparse."""
 BATCH_ROWS = 4096
 SPARSE = 0
 """The value of a serialized vector's field ``type``."""

@@ -206,7 +206,11 @@ class CsvFile:
         return strings
 
     def _ungroup(self, name: str, strings: pa.Array) -> pa.Array:
-        """Remove the points of 1.200,50 and 1.200, unless the column's first points are others."""
+        """Remove the thousands separators from numbers such as 1.200,50 and 1.200.
+
+        The first batch in which a column has points decides for the whole column. If any of those
+        points cannot be a thousands separator, as in 1.5, the column is left unchanged.
+        """
         grouped = pc.match_substring_regex(strings, _GROUPED)
         if name not in self._has_thousands:
             dotted = cells.without_missing(strings)

@@ -110,7 +110,7 @@ def _pointer(keys: Sequence[str]) -> str:
 
 
 def _merge(one: Any, other: Any) -> Any:
-    """Return the structure, as `json_group_structure` writes it, that describes two others."""
+    """Merge two JSON structures, in the notation of DuckDB's `json_group_structure`, into one."""
     if one == other or "NULL" in (one, other):
         return other if one == "NULL" else one
     if isinstance(one, dict) and isinstance(other, dict):
@@ -121,7 +121,10 @@ def _merge(one: Any, other: Any) -> Any:
 
 
 def _typed(text: str, structure: Any) -> str:
-    """Return SQL that converts a value's text, unless the rules for CSV cells apply to it."""
+    """Return SQL that converts a JSON value's text to a boolean, a list or an object.
+
+    Numbers and strings stay text, so that the pipeline reads them by the same rules as CSV cells.
+    """
     if structure == "BOOLEAN":
         return f"{text}::BOOLEAN"
     if isinstance(structure, str):

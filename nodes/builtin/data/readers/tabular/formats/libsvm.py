@@ -61,7 +61,7 @@ class LibsvmFile:
 
 
 def _parse(lines: pa.Array) -> pa.RecordBatch | None:
-    """Parse lines, or return None if `_find_problem` would find one."""
+    """Parse lines, or return None if any is malformed. `_find_problem` can then describe the error."""
     words = pc.ascii_split_whitespace(lines)
     entries = pc.list_slice(words, 1)
     pairs = pc.split_pattern(entries.flatten(), ":")

@@ -20,7 +20,7 @@ from nodes.errors import DataError
 from paramserver.base import open_file, regular_file_size
 
 MIN_VALUE_BYTES = 4
-"""What an element of a list counts toward the decompression limit, even if it is null."""
+"""The bytes that each element of a list counts toward the decompression limit, even if it is null."""
 
 
 class ParquetFile:
