@@ -13,7 +13,7 @@ from paramserver.base import pluralize
 MIN_LOSS_REDUCTION = 0.02
 """A model must remove this fraction of the baseline's loss to count as better."""
 STANDARD_ERRORS = 2.0
-"""Alternatively, its accuracy must be this many standard errors above the baseline's."""
+"""A model also counts as better if its accuracy is this many standard errors above the baseline's."""
 MAX_LISTED_CLASSES = 5
 
 

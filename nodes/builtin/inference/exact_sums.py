@@ -1,4 +1,15 @@
-"""Exact float64 summation in fixed point, so that sums do not depend on order or partitioning."""
+"""Sums float64 values exactly, so that a sum does not depend on their order or partitioning.
+
+Invariant: a model's metrics on given outputs are bit-identical however the rows are divided among
+batches and workers. Early stopping and searches compare those metrics, so a difference in the last bit
+could make the same run end differently on another cluster. Floating-point addition cannot guarantee
+this, because it rounds after every step.
+
+For example, take the values 1e16, 1 and 1. A worker that adds them from the left gets 1e16, since each
+1 is rounded away. If a second worker adds the two ones first, the total is 1e16 + 2. Here every value
+becomes a Python integer in units of 2**-FRACTION_BITS. Integers add exactly, so both divisions give
+1e16 + 2, and `mean` rounds only once, at the end.
+"""
 
 from __future__ import annotations
 

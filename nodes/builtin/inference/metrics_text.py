@@ -45,7 +45,10 @@ def describe_baseline(metrics: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def _trades(metrics: Mapping[str, Any]) -> bool:
-    """Return True if a classifier is less accurate than the baseline, as class weights intend."""
+    """Return True if a classifier is less accurate than always predicting the most frequent class.
+
+    Class weights can cause this on purpose, so the report then also shows the balanced accuracy.
+    """
     return bool(metrics["accuracy"] < metrics["baseline"]["accuracy"])
 
 

@@ -301,7 +301,7 @@ class TrainedModel:
     def input_options(
         self, label: str | None = None, header: bool | None = None, sql: str | None = None
     ) -> InputOptions:
-        """Return how to read tabular data: as in training, but for the arguments that are given.
+        """Return the options for reading tabular data. An argument of None keeps the default.
 
         Args:
             label: The label column, by name or index.

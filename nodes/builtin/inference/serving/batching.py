@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from nodes.builtin.inference.serving.predictor import Outcome, Predictor, Rows
 
 ITERATIONS_PER_REQUEST = 3
-"""Iterations of the event loop from a readable socket to its request's `Batcher.submit`."""
+"""The number of event loop iterations that a request needs from its socket to `Batcher.submit`."""
 MAX_COLLECT_ROUNDS = 4
 
 

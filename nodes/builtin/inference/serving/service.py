@@ -163,7 +163,10 @@ class PredictionService:
 
 @lru_cache(maxsize=16)
 def _is_local_name(host: str) -> bool:
-    """Guard against DNS rebinding. Parsing a name costs a tenth of a request, hence the cache."""
+    """Return True if a Host header is an IP address or localhost, which prevents DNS rebinding.
+
+    The result is cached, because parsing a name takes a tenth of the time of a request.
+    """
     return is_allowed_host(host, ())
 
 
