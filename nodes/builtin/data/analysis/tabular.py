@@ -16,7 +16,7 @@ from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.config import DataConfig, drop_columns_option
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
-from nodes.builtin.data.pipeline.inference import infer_column, infer_formats
+from nodes.builtin.data.pipeline.inference import InferredType, infer_column, infer_formats
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
@@ -59,7 +59,8 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
             sample = data.sample(SAMPLE_ROWS)
             analysis = Analysis(data.name, data.rows, len(sample), config.task, label)
             sparse = None if choose_sparse else config.sparse
-            inputs = _describe_training(analysis, config, sample, features, sparse)
+            formats = infer_formats(sample, set(verbatim_columns(config, features)), data.batches())
+            inputs = _describe_training(analysis, config, sample, features, formats, sparse)
             values = {
                 n: one.read(sample[n], ValueCounts(strict=False)) for n, one in inputs.items()
             }
@@ -82,6 +83,7 @@ def _describe_training(
     config: DataConfig,
     sample: pa.Table,
     features: Sequence[str],
+    formats: Mapping[str, InferredType],
     sparse: bool | None,
 ) -> dict[str, Input]:
     """Add a summary of each column to ``analysis``, with the steps that training would apply.
@@ -89,7 +91,6 @@ def _describe_training(
     The result says how to read each column whose type is supported.
     """
     pipeline: FittedPipeline | None = None
-    formats = infer_formats(sample, set(verbatim_columns(config, list(features))))
     try:
         selected, paths = sample.select(features), ImagePaths(config.path)
         selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))

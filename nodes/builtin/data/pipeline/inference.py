@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -21,7 +21,7 @@ from nodes.builtin.data.images.file_types import (
 from nodes.builtin.data.pipeline import inputs
 from nodes.builtin.data.pipeline.inputs import Input, quote
 from nodes.builtin.data.pipeline.operations.text import UNSPACED_SCRIPTS
-from nodes.builtin.data.pipeline.values import InputKind, Ints, ValueCounts
+from nodes.builtin.data.pipeline.values import CellError, InputKind, Ints, ValueCounts
 from nodes.builtin.data.readers.tabular import cells
 from nodes.builtin.data.readers.tabular.cells import (
     find_date_formats,
@@ -84,15 +84,22 @@ class InferredType:
         return self.remark.startswith(_IDENTIFIER)
 
 
-def infer_formats(sample: pa.Table, verbatim: Collection[str] = ()) -> dict[str, InferredType]:
+def infer_formats(
+    sample: pa.Table, verbatim: Collection[str] = (), batches: Iterable[pa.RecordBatch] = ()
+) -> dict[str, InferredType]:
     """Infer how the cells of text columns are spelled: as numbers, as dates, or as neither.
 
     This is the first half of type inference. It may see all rows, also those that are held out, since
     every row must be readable. `infer_column` then decides by the training rows what the values mean.
 
+    A sample can miss the cells that decide a format. For example, if the sampled dates are all like
+    01/02/2024, a single 25/01/2024 elsewhere shows that the day comes first in every row. A column
+    with such misfits is therefore inferred again, from the sample and the misfits together.
+
     Args:
         sample: A uniform sample of the rows.
         verbatim: Columns to leave out, in which codes such as 007 must keep their spelling.
+        batches: All rows, which are checked against the formats that the sample suggests.
 
     Returns:
         The type "number", "date" or "category" for each column of text or of floats.
@@ -105,7 +112,36 @@ def infer_formats(sample: pa.Table, verbatim: Collection[str] = ()) -> dict[str,
             formats[name] = InferredType(Input(name=name, kind="number"))
         elif is_text:
             formats[name] = _infer_format(name, array)
+    parsers = [
+        one.input
+        for name, one in formats.items()
+        if one.input.kind != "category" and inputs.is_string(sample[name].type)
+    ]
+    for name, misfits in _find_misfits(parsers, batches).items():
+        fitting = inputs.plain_array(
+            sample[name].filter(pc.invert(pc.is_in(sample[name], misfits)))
+        )
+        again = _infer_format(name, pa.concat_arrays([fitting, misfits]))
+        # If the values rarely repeat, the sample has only a fraction of the distinct ones, so a few
+        # typing errors from all rows would outweigh them. Such misfits remain errors.
+        repeats = 2 * pc.count_distinct(fitting).as_py() <= len(fitting)
+        if again.input.kind == "date" or (again.input.kind == "category" and repeats):
+            formats[name] = again
     return formats
+
+
+def _find_misfits(parsers: list[Input], batches: Iterable[pa.RecordBatch]) -> dict[str, pa.Array]:
+    """Return up to `MAX_EXAMINED` distinct strings that do not parse, for each column that has any."""
+    misfits: dict[str, pa.Array] = {}
+    for batch in batches if parsers else ():
+        for parser in parsers:
+            try:
+                parser.read(batch[parser.name], ValueCounts())
+            except CellError as error:
+                found = batch[parser.name].take(error.rows)
+                both = pa.concat_arrays([misfits.get(parser.name, found), found])
+                misfits[parser.name] = pc.unique(both)[:MAX_EXAMINED]
+    return misfits
 
 
 def infer_column(

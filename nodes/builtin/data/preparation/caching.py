@@ -133,7 +133,7 @@ def _describe(path: str, ancestors: set[tuple[int, int]]) -> Iterator[str]:
 @functools.cache
 def _code_version() -> str | None:
     """Return a hash of the data package's code, so that an upgrade or an edit invalidates the cache."""
-    return identify_files(sorted(Path(__file__).parent.rglob("*.py")))
+    return identify_files(sorted(Path(__file__).parents[1].rglob("*.py")))
 
 
 def _find(cache: Cache, key: str) -> Dataset | None:

@@ -120,7 +120,8 @@ def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData)
     with source.parse(any_type=True) as data:
         texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
         days = {}
-        for column, inferred in infer_formats(data.sample(SAMPLE_ROWS).select(texts)).items():
+        sample = data.sample(SAMPLE_ROWS).select(texts)
+        for column, inferred in infer_formats(sample, (), data.batches()).items():
             if inferred.input.kind != "category":
                 days[column] = inferred.input.format if inferred.input.kind == "date" else None
             if inferred.remark:

@@ -155,7 +155,7 @@ class _TrainingRows:
     ) -> None:
         self.name, self.data, self.config, self.base = name, data, config, base
         *self.features, label = data.schema.names
-        self.formats = infer_formats(data.sample(SAMPLE_ROWS), {*verbatim, label})
+        self.formats = infer_formats(data.sample(SAMPLE_ROWS), {*verbatim, label}, data.batches())
         encoder = (
             _find_classes(data, label, config, base) if config.task == "classification" else None
         )
@@ -187,6 +187,10 @@ class _TrainingRows:
         config, base, rows = self.config, self.base, self._splitter().sizes["train"]
         sample = self._sample(rows)
         sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
+        # If bad rows may be skipped, a word that the training sample lacks is such a row, and does not
+        # turn a column of numbers into categories.
+        skip = config.on_error == "skip"
+        formats = {n: f for n, f in self.formats.items() if not skip or f.input.kind != "category"}
         try:
             scaling = False if config.rescale_pixels else config.standardize
             pipeline = fit_pipeline(
@@ -194,7 +198,7 @@ class _TrainingRows:
                 sample,
                 rows=rows,
                 scaling=scaling,
-                formats=self.formats,
+                formats=formats,
                 sparse=sparse,
             )
         except DataError as error:

@@ -1,5 +1,6 @@
 """From a table to a dataset: column selection, missing values, bad rows, fitting and bounded passes."""
 
+import json
 import shlex
 from pathlib import Path
 
@@ -133,6 +134,69 @@ def test_pipeline_is_fitted_on_training_rows_only(tmp_path: Path) -> None:
     assert data.features == 1 + len(data.train)
     assert not data.test_x[:, 1:].any()
     assert not data.validation_x[:, 1:].any()
+
+
+DAYS = [f"{day:02}/{month:02}/2024" for day in range(1, 13) for month in range(1, 13)]
+
+
+@pytest.mark.parametrize("on_error", ["error", "skip"])
+@pytest.mark.parametrize(
+    ("usual", "late", "expected"),
+    [
+        (DAYS, "25/01/2024", [("date", "%d/%m/%Y")]),
+        (["00001", "00002", "00003"], "K1A", [("category", "%Y-%m-%d")]),
+        (["1", "2", "3"], "2.5", [("number", "%Y-%m-%d")]),
+        (["101", "102", "103"], "007", [("number", "%Y-%m-%d")]),
+        ([""], "word", []),
+        (["false"], "word", []),
+    ],
+)
+def test_a_cell_outside_the_sample_costs_no_row(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    usual: list[str],
+    late: str,
+    expected: list[tuple[str, str]],
+    on_error: str,
+) -> None:
+    data = load_with_late_cell(tmp_path, monkeypatch, usual, late, on_error)
+    assert len(data.train) + len(data.test) == 5000
+    inputs = json.loads(data.schema.tabular.pipeline)["inputs"]
+    assert [(one["kind"], one["format"]) for one in inputs if one["name"] == "a"] == expected
+
+
+@pytest.mark.parametrize("usual", [["0", "1", "2"], ["true", "false"]])
+@pytest.mark.parametrize(
+    ("on_error", "kind", "total"), [("error", "category", 5000), ("skip", "number", 4999)]
+)
+def test_a_late_word_among_few_values_is_a_category_or_a_skipped_row(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    usual: list[str],
+    on_error: str,
+    kind: str,
+    total: int,
+) -> None:
+    data = load_with_late_cell(tmp_path, monkeypatch, usual, "maybe", on_error)
+    assert len(data.train) + len(data.test) == total
+    assert json.loads(data.schema.tabular.pipeline)["inputs"][0]["kind"] == kind
+
+
+def test_a_late_word_among_many_numbers_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(DataError, match="line 4995: column 'a' is 'x'"):
+        load_with_late_cell(tmp_path, monkeypatch, list(map(str, range(997))), "x", "error")
+
+
+def load_with_late_cell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usual: list[str], late: str, on_error: str
+) -> Dataset:
+    """Load 5,000 rows whose column "a" has ``late`` once, in a row that the samples miss."""
+    monkeypatch.setattr(training, "SAMPLE_ROWS", 100)
+    cells = [late if n == 4993 else usual[n % len(usual)] for n in range(5000)]
+    lines = (f"{cell},{n % 101},{n % 2}\n" for n, cell in enumerate(cells))
+    return load(tmp_path, "a,b,y\n" + "".join(lines), on_error=on_error)
 
 
 def test_large_table_is_parsed_once_and_fitted_on_a_uniform_sample(
