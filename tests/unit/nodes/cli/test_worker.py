@@ -10,7 +10,7 @@ from paramserver.cli.options import PeerOptions
 
 
 def test_standalone_worker_respects_device_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_peer, "run_peer", lambda *_, **__: None)
+    monkeypatch.setattr(run_peer, "run_in_foreground", lambda *_, **__: None)
     monkeypatch.setattr(cli, "start_logging", lambda *_, **__: None)
     monkeypatch.setenv("POCL_MAX_PTHREAD_COUNT", "7")
     cli.worker(PeerOptions(join="127.0.0.1:1"))
