@@ -91,9 +91,10 @@ class OptimizerRunner:
             self.reference_matches_kernel = self._self_test(self._kernel)
 
     def uses_reference(self, total: int, count: int = 1) -> bool:
-        """Return True if a call would use NumPy rather than the kernel.
+        """Return True if a batch of updates would be applied with NumPy instead of the OpenCL kernel.
 
-        The call has `count` updates with `total` elements in all.
+        The batch consists of `count` updates that have `total` elements in all. NumPy is used if there
+        is no kernel, or if the batch is small and NumPy gives the same results as the kernel.
         """
         return self._kernel is None or (
             total < REFERENCE_THRESHOLDS[self._states] * (1 + count)

@@ -93,7 +93,7 @@ class Probe(FrozenModel):
     projection: float
 
     def matches(self, other: Probe) -> bool:
-        """Return True if this probe and ``other`` summarize the same example, up to rounding."""
+        """Return True if this summary of a dataset's example equals ``other``, up to rounding."""
         error = max(abs(self.norm - other.norm), abs(self.projection - other.projection))
         return self.checksum == other.checksum and error <= TOLERANCE * self.norm
 
@@ -248,9 +248,9 @@ class Description(FrozenModel):
 
     @property
     def step_counts(self) -> slice:
-        """The table elements that count skipped steps.
+        """The slice of the table that records in how many steps each parameter had no gradient.
 
-        The slice is empty unless ``counts_steps`` is set.
+        The slice is empty unless ``counts_steps`` is set. See `nodes.frameworks.step_counts`.
         """
         start = self.buffers[-1].stop if self.buffers else self.trainable_size
         return slice(start, start + 2 * len(self.parameters) * self.counts_steps)

@@ -114,14 +114,17 @@ class LaunchedPeers:
             result.replaced_peers = self.supervisor.replaced
 
     def spec(self, plan: Plan[Task]) -> RunSpec:
-        """Return the specification of a run that starts with the least number of these peers."""
+        """Return the run's specification, which lets it start once the minimum of peers has joined."""
         build = partial(plan.spec, min_workers=self._min_workers, min_shards=self._min_shards)
         spec = build(workers=self._min_workers)
         # A fixed number of microbatches must leave one for each peer that may come.
         return spec if spec.elastic_microbatches else build(workers=len(self._peers.workers))
 
     def begin_attempt(self, driver: Driver) -> None:
-        """Let an attempt start without the peers that were drained or could not be restarted."""
+        """Set how many workers and shards the driver waits for before it starts or restarts training.
+
+        Peers that are leaving, or that could not be restarted, are not waited for.
+        """
         members, peers = self._peer.coordinator.members.current, self._peers
         gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
         workers = min(max(len(peers.workers - gone), 1), self._min_workers)

@@ -105,7 +105,7 @@ class RemoteOutput:
 
     @contextlib.contextmanager
     def open(self, source: Path | None) -> Iterator[tuple[RemoteOutput, Checkpoint | None]]:
-        """Lock the prefix, and fetch the checkpoint at ``source``; see `open_run`."""
+        """Lock the run's output URL, and download the checkpoint ``source``, if any; see `open_run`."""
         resuming = isinstance(source, ObjectUrl) and run_url(source) == self.url
         with contextlib.ExitStack() as unstarted:
             try:
@@ -251,7 +251,10 @@ def _require_checkpoints(index: RunIndex | None, url: ObjectUrl) -> None:
 
 
 def _acquire_unused(lock: RunLock) -> None:
-    """Lock a prefix, unless it holds the model or a checkpoint of another run."""
+    """Acquire the lock on a run's output URL in an object store, for a new run.
+
+    The function raises `UserError` if the URL already holds another run's model or checkpoints.
+    """
     url, bucket = lock.url, Bucket(lock.url.bucket, retries=1)
     leftovers: list[str] = []
 

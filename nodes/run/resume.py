@@ -127,7 +127,10 @@ def restorable_keys(stored: Mapping[str, Any], flags: Mapping[str, object]) -> d
 
 
 def without_counts(cluster: Mapping[str, Any], flags: Mapping[str, object]) -> dict[str, Any]:
-    """Return the section ``cluster``, without its numbers of peers if ``flags`` set any of them."""
+    """Remove the stored numbers of peers from a ``cluster`` section if the user gave new ones.
+
+    ``flags`` holds the user's options. If they set no number of peers, the result is an unchanged copy.
+    """
     dropped = (*COUNT_KEYS, "max_workers") if _has_counts(flags) else ()
     return {key: value for key, value in cluster.items() if key not in dropped}
 

@@ -186,7 +186,11 @@ class Session(ABC, Generic[T]):
         return True
 
     def _commit(self, plan: Plan[T], config: CheckpointConfig) -> Plan[T]:
-        """Adopt a plan, keep the run's directory from now on, and start uploading it if need be."""
+        """Make ``plan`` the session's plan, now that the run is ready to start, and return it.
+
+        From now on the run's directory is kept even if the run fails. If the output is a URL, this
+        method also starts uploading the directory.
+        """
         self._directory.keep()
         self.result.output = str(self.directory)
         if self._remote is not None:
@@ -246,7 +250,7 @@ class Session(ABC, Generic[T]):
                 stream.end(result)
 
     def _explain_speed(self) -> str | None:
-        """Return the result's ``bottleneck``."""
+        """Return a description of where the run's time went, for ``Result.bottleneck``, or None."""
         result, plan = self.result, self._plan
         if result.time_breakdown is None or result.status == "failed" or plan is None:
             return None

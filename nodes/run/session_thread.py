@@ -27,7 +27,7 @@ Callback = Callable[[Event], object]
 
 
 class _Abandoned(BaseException):
-    """A signal interrupted a callback after the run had ended."""
+    """Raised by the signal handler to interrupt a callback that is still running after the run."""
 
 
 class SessionRun:

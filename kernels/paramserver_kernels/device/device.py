@@ -194,7 +194,7 @@ class DeviceContext:
 
     @contextmanager
     def recording_paused(self) -> Iterator[None]:
-        """Enqueue the block's kernel launches immediately, even during a recording."""
+        """Suspend any recording, so that kernels launched in the `with` block are enqueued at once."""
         recorded_before, self.recorded = self.recorded, None
         try:
             yield

@@ -21,7 +21,7 @@ class CellActivations(NamedTuple):
 
     @property
     def scalars(self) -> tuple[int, float]:
-        """The activation's code and the gate slope, as the kernels take them."""
+        """The activation's integer code and `gate_slope`, which are the kernels' scalar arguments."""
         return get_activation(self.activation).code, self.gate_slope
 
 

@@ -70,7 +70,7 @@ class NhwcConvolution(ConvolutionKernels):
             warm_up(device, self.forward, self._backward_data_by_rows, self.backward_filter)
 
     def _launch(self, name: str, items: int, *args: Any) -> None:
-        """Launch a kernel with `items` items divided evenly among the work-items."""
+        """Launch the kernel `name`, dividing `items` units of work evenly among its work-items."""
         per_thread = -(-items // (4 * self._device.info.compute_units))
         self._kernels[name]((-(-items // per_thread),), (1,), *args, items, per_thread)
 
@@ -219,7 +219,11 @@ def panel_width(filters: int) -> int:
 
 
 def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
-    """Return (output rows per strip, strips per image, input elements per strip)."""
+    """Divide an image into horizontal strips that the kernel processes one at a time.
+
+    Returns the number of output rows per strip, the number of strips per image, and the number of input
+    elements that one strip needs.
+    """
     window, (_, w) = shape.window, shape.plane
     oh = shape.output_size[0]
     span = (window.size[0] - 1) * window.dilation[0] + 1

@@ -248,7 +248,11 @@ def running_stats_update_reference(
     unbiased: float,
     epsilon: float,
 ) -> None:
-    """Compute the amount to subtract from the running statistics."""
+    """Compute the update of batch normalization's running mean and variance.
+
+    `out` receives the amount to subtract from `running`, which is `scale` times the difference between
+    the running statistics and the minibatch's statistics.
+    """
     variance = np.maximum(moments[1] ** -2 - moments.dtype.type(epsilon), 0)
     result = np.stack((moments[0], variance * moments.dtype.type(unbiased)))
     np.multiply(running - result, moments.dtype.type(scale), out=out)

@@ -191,7 +191,11 @@ def sum_rows_reference(rows: np.ndarray, stats: np.ndarray, count: int) -> None:
 
 
 def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) -> Loss:
-    """Create a `Loss`, adding weighting and label handling to the `unweighted` reference."""
+    """Create the `Loss` called `name` from a NumPy function that computes it without a weight.
+
+    The new reference multiplies the losses and gradients of `unweighted` by the loss's weight. If
+    `labeled` is True, it also accepts class labels stored as floats, and ignores examples labeled -1.
+    """
 
     def reference(
         output: np.ndarray,

@@ -122,7 +122,7 @@ class _Sequence:
         return [a.view(step * s[0] * s[1], s) for a, s in zip(arrays, shapes, strict=True)]
 
     def run(self, operation: Operation, step: int, *arrays: Array) -> None:
-        """Enqueue one of the kernels in recurrent.cl."""
+        """Enqueue a kernel of recurrent.cl for the time step `step` of every sequence in the batch."""
         cell, masked = self._cell, int(self._mask is not None)
         options = (masked, *cell.activations.scalars, cell.reset_after)
         scalars = (self.units, self.steps, step, *options)

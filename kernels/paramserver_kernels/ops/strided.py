@@ -117,7 +117,11 @@ def _padded(axes: list[_Axis], count: int) -> list[_Axis]:
 
 
 def strided_copy_reference(x: np.ndarray, out: np.ndarray, *scalars: int) -> None:
-    """Copy between two views, summing over the source's last three axes."""
+    """Copy a strided view of `x` to a strided view of `out`.
+
+    `scalars` holds the offsets, sizes and strides of both views. The view of `x` has three extra axes,
+    over which the values are summed.
+    """
 
     def view(array: np.ndarray, offset: int, shape: tuple[int, ...], *strides: int) -> np.ndarray:
         in_bytes = [stride * array.itemsize for stride in strides]

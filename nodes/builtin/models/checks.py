@@ -78,7 +78,7 @@ def check_inputs(vertices: Sequence[Vertex], features: int) -> None:
 
 
 def check_trainable(heads: Sequence[Head], plan: BackwardPlan) -> None:
-    """Raise ModelError if an output cannot be trained."""
+    """Raise ModelError if one of the model's outputs does not depend on any trainable layer."""
     if not all(plan.requires_grad[head.source.vertex] for head in heads):
         raise ModelError(
             "model.layers: an output depends on no trainable layer: add or unfreeze one"

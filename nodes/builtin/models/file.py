@@ -107,7 +107,7 @@ class SavedModel:
 
 
 class _ExtraTensor(Section):
-    """A tensor that belongs to no layer."""
+    """A model file's description of a tensor outside the layers, such as a bias for pretraining."""
 
     name: str
     shape: tuple[PositiveInt, ...]

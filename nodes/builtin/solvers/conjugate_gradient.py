@@ -38,7 +38,7 @@ class ConjugateGradient:
 
     @property
     def vectors(self) -> Collection[str]:
-        """The name of the previous direction, or no names if the next step is a restart."""
+        """The name of the vector that holds the previous search direction, if there is one."""
         return () if self._previous is None else (self._previous[0],)
 
     def direction(self, point: Point) -> tuple[Summands, float]:

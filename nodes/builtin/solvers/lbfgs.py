@@ -74,7 +74,11 @@ class Lbfgs:
         return summands, 1.0
 
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
-        """Request the step's correction pair, and the dot products that the next direction needs."""
+        """Return the vectors and dot products that L-BFGS needs after a step from `point`.
+
+        The vectors are the step's changes in position and in gradient (its correction pair). The dot
+        products are those from which the next search direction is computed.
+        """
         new = _CorrectionPair(f"{position}-{point.position}", f"{gradient}-{point.gradient}")
         create = {
             new.position: {position: 1.0, point.position: -1.0},

@@ -152,7 +152,10 @@ class ModelCompute:
         return self._learner.gradient(weights, x, y, out, position, sparse=sparse)
 
     def _prepare(self, split: Split | Literal["train"], epoch: int, start: int, stop: int) -> None:
-        """Load what all passes over a range of examples share. A dense model needs nothing."""
+        """Let a subclass load the data that the examples ``[start, stop)`` need, before they are used.
+
+        `SparseModelCompute` reads the rows of its sparse tables here. This base method does nothing.
+        """
 
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
         """Return the examples at the positions ``span`` of a split.
@@ -201,7 +204,11 @@ class ModelCompute:
     def _minibatches(
         self, epoch: int, batches: Sequence[Span]
     ) -> Iterator[tuple[Floats, npt.NDArray[Any], BatchPosition]]:
-        """Gather each minibatch into host memory that the device is no longer reading."""
+        """Load each minibatch in ``batches``, and yield its features, its targets and its position.
+
+        The minibatches share one host buffer. Before reusing a part of it, the method waits until the
+        device has finished reading that part.
+        """
         used = ahead = 0
         for span in batches:
             rows = len(span)

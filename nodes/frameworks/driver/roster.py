@@ -240,7 +240,7 @@ class Roster:
         self.messages.append(Line("stderr", text))
 
     def observe(self, run: RunDocument) -> None:
-        """Record the run's progress."""
+        """Record the run's step count, and which workers have trained since they were accepted."""
         self._steps = run["steps"]
         for name, status in run["workers"].items():
             worker = self.workers.get(name)
@@ -273,7 +273,7 @@ class Roster:
 
     @property
     def ready(self) -> int:
-        """The number of launched workers that have reached their loop."""
+        """The number of live workers, launched by the driver, that have reached their training loop."""
         workers = self.workers.values()
         return sum(
             one.accepted_at is not None and not one.gone and self._is_own(one) for one in workers

@@ -103,7 +103,10 @@ class ScriptService:
         return await asyncio.to_thread(_read_part, self._model_file, request.message)
 
     def _record_fetch(self) -> None:
-        """Count a download as a heartbeat, because the finisher sends no reports while it downloads."""
+        """Treat a download request as a heartbeat of the worker that runs the code after the loop.
+
+        That worker sends no reports while it downloads the final model, and would otherwise seem dead.
+        """
         if (finisher := self._roster.finisher) is not None:
             finisher.seen_at = self._now()
 
@@ -118,7 +121,7 @@ class ScriptService:
             self._show(Line(line.stream, _STYLES.sub("", line.text)))
 
     def check(self) -> None:
-        """Raise the error that must end the run, if there is one."""
+        """Raise an error if the script has failed fatally, or if no worker is left to run it."""
         if self._roster.error is not None:
             raise self._roster.error
         gone = self._supervisor.gone

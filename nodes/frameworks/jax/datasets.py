@@ -49,9 +49,9 @@ class BatchedDataset:
         return self._source[index]
 
     def describe(self, **batching: Any) -> DataInfo:
-        """Return the dataset's description.
+        """Return the dataset's length and summaries of a few examples, for comparison between workers.
 
-        ``batching`` holds the `DataInfo` fields that the script set.
+        ``batching`` holds the other `DataInfo` fields, which the script set.
         """
 
         def example(index: int) -> object:

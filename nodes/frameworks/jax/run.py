@@ -248,7 +248,7 @@ class JaxRun(ScriptRun[Any]):
         self._state.load(weights, self._description.buffers)
 
     def _release_buffers(self) -> None:
-        """Do nothing, because no JAX array is a view of a transfer buffer."""
+        """Do nothing, because JAX arrays never share memory with the worker's network buffers."""
 
     def _train(
         self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats

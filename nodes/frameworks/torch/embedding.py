@@ -128,7 +128,7 @@ class RowModule(torch.nn.Module):
         return torch.from_numpy(ids_of(source.unsigned_keys)), source.weights
 
     def attach(self, source: RowSource) -> None:
-        """Read the rows from ``source`` from now on."""
+        """Make this module look up its embedding rows in ``source`` from now on."""
         self.source, self._missed_rows = source, False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

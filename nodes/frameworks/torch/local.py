@@ -42,9 +42,9 @@ class LocalParameters(TorchParameters):
         self.used[index] = True
 
     def backward(self, loss: Any | None, out: Floats | None = None) -> None:
-        """Compute the gradients of ``loss`` into `gradients`.
+        """Backpropagate ``loss``, and store each parameter's gradient in the list `gradients`.
 
-        If ``loss`` is None, they are all None.
+        If ``loss`` is None, every entry of the list is None.
         """
         self.used, self.gradients = [False] * len(self.used), []
         self.clear_gradients()

@@ -120,7 +120,10 @@ class ShardSchedule(Schedule):
                     )
 
     def table_optimizer(self, clipping: Mapping[str, float | None]) -> Optimizer:
-        """Return the table's optimizer, with the first group's current rate."""
+        """Return the `Optimizer` that the shards apply, with the gradient limits in ``clipping``.
+
+        Its learning rate is the current rate of the script's first parameter group.
+        """
         return Optimizer.model_validate(
             {"name": self.name, "learning_rate": self.learning_rate, **clipping}
         )

@@ -28,10 +28,10 @@ class RowSource(Protocol):
     """The interface through which an embedding module reads its rows."""
 
     def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
-        """Look up distinct ids for a call of the module."""
+        """Return the embedding rows of the distinct ``ids`` for one forward pass of ``module``."""
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Return the rows' entries in the module's state dict."""
+        """Return the tensors, by name, that represent the rows in the module's ``state_dict``."""
 
 
 class StoredRows:
@@ -102,7 +102,7 @@ class StoredRows:
         return Lookup(lookup_rows(self.unsigned_keys, self.weights.numpy(), ids), _refuse_gradient)
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Return the keys and the weights."""
+        """Return the ids and their embedding rows, as entries for the module's ``state_dict``."""
         return {"keys": self.keys, "weights": self.weights}
 
 
@@ -147,5 +147,5 @@ class TableRows:
             self._table.push(*map(np.concatenate, zip(*gradients, strict=True)))
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Return no entries, because the table outlives the module and has its own checkpoints."""
+        """Return no ``state_dict`` entries, because the rows are saved in the table's checkpoints."""
         return {}

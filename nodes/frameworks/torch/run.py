@@ -272,10 +272,11 @@ class TorchRun(ScriptRun[Any]):
         return self._description
 
     def _describe_optimizer(self, interval: int) -> tuple[Optimizer | None, dict[str, str]]:
-        """Create the schedule, and return the optimizer for the shards and settings to compare.
+        """Create the learning-rate schedule, and describe the script's optimizer for the driver.
 
-        In DiLoCo the optimizer is None, and the settings describe the script's own optimizer instead.
-        Otherwise there are no settings.
+        Returns the `Optimizer` that the shards apply and an empty dictionary. In DiLoCo, the script's
+        own optimizer takes the steps, so the result is None and the settings on which all workers must
+        agree.
         """
         if not self._local:
             schedule = ShardSchedule(self._optimizer, self._scheduler, interval)

@@ -84,7 +84,7 @@ class SparseTables:
                 )
 
     def attach(self) -> None:
-        """Make the modules read the run's tables."""
+        """Make the model's embedding modules read their rows from the run's sparse tables."""
         StoredRows.in_loop = True
         for name, module in self._modules.items():
             module.attach(_RunRows(partial(self._read, name)))

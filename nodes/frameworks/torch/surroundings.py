@@ -112,9 +112,10 @@ def _buffer(module: Callable[[], Any], name: str) -> Any:
 
 
 def _key(tensor: Any) -> object:
-    """Return a tensor's shape and first element, which a copy shares with its original.
+    """Return a tensor's shape and first element, as a key for finding possible copies of it.
 
-    This is a cheap filter before a full comparison, because a dataset may hold millions of tensors.
+    Comparing keys is a cheap filter before a full comparison, because a dataset may hold millions of
+    tensors.
     """
     return tensor.shape, tensor.detach()[(0,) * tensor.dim()].item()
 

@@ -36,7 +36,10 @@ class Switches:
         return [getattr(owner, name) for owner, name in self._switches]
 
     def move(self, positions: Positions) -> Positions:
-        """Set the flags to ``positions``, and return their previous values."""
+        """Set every ``training`` and ``requires_grad`` flag to its value in ``positions``.
+
+        Returns the previous values of the flags.
+        """
         if (previous := self.read()) != positions:
             for (owner, name), old, new in zip(self._switches, previous, positions, strict=True):
                 if old != new:

@@ -153,7 +153,10 @@ class ScriptBackend:
         self.final_weights = item
 
     def close(self) -> None:
-        """Record that the loop has ended, and fail the open call and all later ones."""
+        """Record that the script's training loop has ended, so that it can serve no more requests.
+
+        The request in progress, if any, and all later requests fail with an error.
+        """
         if self.state != "training":
             return
         self.on_close()
@@ -189,11 +192,11 @@ class ScriptBackend:
             self._open = None
 
     def release_buffers(self) -> None:
-        """Make the script's thread drop its views of the arrays of earlier calls."""
+        """Make the script's thread drop its references to the arrays that earlier calls passed in."""
         self._call(Request("release_buffers", self._seed))
 
     def use_rows(self, reader: RowReader) -> None:
-        """Keep the reader for the script's thread; see `SparseCompute.use_rows`."""
+        """Store the reader through which the script's thread fetches the rows of sparse tables."""
         self.rows = reader
 
     def row_ids(self, *_: object, **__: object) -> Mapping[str, Ids]:
@@ -237,11 +240,11 @@ class ScriptBackend:
         return result
 
     def download(self, weights: Floats, span: slice) -> None:
-        """Read a part of the script's model; see `InPlaceCompute.download`."""
+        """Copy the tensors of the script's model that overlap ``span`` into ``weights``."""
         self._call(Request("download", self._seed, span=Span(span.start, span.stop), out=weights))
 
     def upload(self, weights: Floats, span: slice) -> None:
-        """Overwrite a part of the script's model; see `InPlaceCompute.upload`."""
+        """Overwrite the tensors of the script's model that overlap ``span`` from ``weights``."""
         self._call(Request("upload", self._seed, span=Span(span.start, span.stop), out=weights))
 
 

@@ -137,7 +137,11 @@ class ScriptRun(ABC, Generic[T]):
 
     @abstractmethod
     def _device(self) -> tuple[str, str]:
-        """Return `Backend.device` and `Backend.kind`."""
+        """Return the display name of the script's device, and an identifier of its kind.
+
+        Devices of the same kind compute bit-identical results. The identifier is empty if it is
+        unknown.
+        """
 
     @abstractmethod
     def _read_weights(self, out: Floats) -> None:
@@ -149,7 +153,7 @@ class ScriptRun(ABC, Generic[T]):
 
     @abstractmethod
     def _release_buffers(self) -> None:
-        """Drop any cached views of the arrays of earlier calls."""
+        """Drop cached views of earlier calls' weight and gradient arrays, so they can be freed."""
 
     @abstractmethod
     def _train(
@@ -177,11 +181,11 @@ class ScriptRun(ABC, Generic[T]):
 
     @abstractmethod
     def _download(self, weights: Floats, span: slice) -> None:
-        """Implement `paramserver.training.task.InPlaceCompute.download`."""
+        """Copy each of the model's tensors that overlaps the elements ``span`` into ``weights``."""
 
     @abstractmethod
     def _upload(self, weights: Floats, span: slice) -> None:
-        """Implement `paramserver.training.task.InPlaceCompute.upload`."""
+        """Overwrite each model tensor that overlaps ``span`` with its values in ``weights``."""
 
     @abstractmethod
     def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:

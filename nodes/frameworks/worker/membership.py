@@ -79,6 +79,9 @@ def find_membership(
 
 
 def _in_cluster(config: PeerConfig, name: str) -> PeerConfig:
-    """Return ``config`` for a run's own cluster, which has a secret instead of certificates."""
+    """Return a copy of ``config`` for joining the cluster ``name`` that a run started for itself.
+
+    The TLS settings are cleared, because such a cluster authenticates its peers with a shared secret.
+    """
     cluster = config.cluster.model_copy(update={"name": name, "tls": TlsConfig()})
     return config.model_copy(update={"cluster": cluster})

@@ -81,7 +81,7 @@ class Output:
         self._lines.append(Line(stream, text))
 
     def pause(self) -> None:
-        """End the incomplete lines, and stop recording."""
+        """Stop recording the script's output, after queuing any lines that are still incomplete."""
         for stream, rest in list(self._partial.items()):
             if rest:
                 self.write(stream, b"\n")

@@ -88,7 +88,10 @@ class _ScriptRole(WorkerRole):
         self._started.set()
 
     async def stop(self) -> None:
-        """Stop working without reporting a failure, for which the scheduler would ban this worker."""
+        """Cancel the worker's task without reporting a failure to the scheduler.
+
+        The scheduler would ban a worker that reported a failure.
+        """
         self._stopped = True
         if self._working is not None:
             await cancel_and_wait(self._working)

@@ -59,10 +59,11 @@ def uses_diloco() -> bool:
 
 
 def exit_if_spare() -> None:
-    """Exit at once if the run is complete, and another worker has run the code after the loop.
+    """Exit this process at once if training is complete and another worker has finished the script.
 
-    A `SystemExit` would run the script's ``finally`` blocks. One that saves the model would then
-    overwrite the other worker's file with older weights.
+    Only one worker runs the code after the training loop. The others exit without raising `SystemExit`,
+    which would run the script's ``finally`` blocks. A block that saves the model would overwrite the
+    other worker's file with older weights.
     """
     if _process is not None:
         _process.exit_if_spare()

@@ -179,7 +179,11 @@ def _call(node: Any, operations: dict[str, Any]) -> Call:
 
 
 def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] | None:
-    """Return x and value if a tensor is `x != value`, or `any` of that over the last axis."""
+    """Find the input and the padding value from which a Keras model computes the mask `tensor`.
+
+    The function recognizes the masks `x != value` and `any(x != value, axis=-1)`, and returns `(x,
+    value)` for them. It returns None for any other mask.
+    """
     for _ in _MASK_OPERATIONS:
         (ref,) = references(tensor)
         if (operation := operations.get(ref.layer)) is None:
@@ -217,7 +221,11 @@ def assign_weights(model: KerasLayer, file: KerasFile) -> None:
 def _archive_groups(
     layer: KerasLayer, path: tuple[str, ...]
 ) -> Iterator[tuple[tuple[str, ...], KerasLayer]]:
-    """Yield each layer's HDF5 group in a `.keras` file. Groups are named by class and count."""
+    """Yield (path, layer) for each HDF5 group of a `.keras` file that can hold a layer's weights.
+
+    Keras names a model's groups after the layers' classes and numbers the repeats, as in `layers/dense`
+    and `layers/dense_1`.
+    """
     if not layer.layers:
         yield from ((path, layer), ((*path, "cell"), layer))
     counts: Counter[str] = Counter()
@@ -248,9 +256,10 @@ def _assign_h5(layer: KerasLayer, weights: Weights) -> None:
 
 
 def _owners(model: KerasLayer, weights: Weights) -> list[int]:
-    """Return the index of each weight's layer in a nested model.
+    """Return, for each weight of a nested model, the index of the layer that it belongs to.
 
-    The order of the weights depends on the version and on what was frozen, so only names can tell.
+    Weights are matched to layers by name, because their order in the file depends on the Keras version
+    and on which layers were frozen.
     """
     names = [[one.name for one in layer.walk()] for layer in model.layers]
     # The name alone; as Keras 1 wrote it; with the suffix that TensorFlow adds after reloading.

@@ -92,7 +92,10 @@ def read_isolated(path: Path) -> KerasFile:
 
 
 def answer(path: str) -> None:
-    """Read a file under resource limits, and write its contents or the error to standard output."""
+    """Read a Keras file under resource limits, as the child process of `read_isolated`.
+
+    The file's contents, or the error, are written to standard output for the parent process.
+    """
     import_optional("h5py", "importing a Keras model", "keras")
     weights: Weights = []
     try:
@@ -161,7 +164,11 @@ def _member(archive: zipfile.ZipFile, name: str, limit: int) -> bytes:
 
 
 def _datasets(h5py: Any, file: Any) -> Iterator[tuple[str, Any]]:
-    """Yield every dataset with its path, after checking that nothing leads out of the file."""
+    """Yield (path, dataset) for every dataset in an HDF5 file.
+
+    For security, the function raises ModelError if it finds a link, or a dataset that needs another
+    file or an HDF5 plugin.
+    """
     groups, count = [("", file)], 0
     while groups:
         prefix, group = groups.pop()
@@ -210,7 +217,10 @@ def _text(value: object) -> str:
 
 
 def _names(group: Any, key: str) -> list[str]:
-    """Return a list attribute, which Keras splits into numbered parts if it is long."""
+    """Return the list of names in the attribute `key` of an HDF5 group.
+
+    Keras splits a long list over several numbered attributes, which this function joins again.
+    """
     parts = [key] if key in group.attrs else []
     while key not in parts and f"{key}{len(parts)}" in group.attrs:
         parts.append(f"{key}{len(parts)}")

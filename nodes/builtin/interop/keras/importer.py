@@ -113,7 +113,11 @@ def _convert(
 
 
 def _output_names(keras: KerasLayer) -> list[str]:
-    """Return the names by which `compile` refers to the outputs: their keys, or their layers'."""
+    """Return the names by which the arguments of Keras's `compile` refer to the model's outputs.
+
+    These are the dictionary keys if the model returns a dictionary, and the names of the output layers
+    otherwise.
+    """
     outputs = keras.options.get("output_layers", [])
     layers = [ref.layer for ref in references(outputs)]
     if isinstance(outputs, dict) and "class_name" not in outputs and len(outputs) == len(layers):
@@ -122,7 +126,7 @@ def _output_names(keras: KerasLayer) -> list[str]:
 
 
 def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Tensor]:
-    """Return the model's inputs, with the sizes that Keras leaves open taken from `given`."""
+    """Return a Keras model's input tensors, taking any unspecified sizes from `given`."""
     if keras.kind == "Sequential":
         first = [keras]
         while first[-1].kind in MODELS:
@@ -159,7 +163,10 @@ def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Ten
 
 
 def _data_section(shape: Shape, classes: int, names: Sequence[str]) -> dict[str, Any]:
-    """Return the `data` keys with which the model gets its data exactly as the Keras model did."""
+    """Return the `data` section of the imported model's recipe.
+
+    The section turns scaling off, so that the model receives the same values as the Keras model did.
+    """
     if names and len(names) != classes:
         has = f"has {classes} classes" if classes else "is not a classifier"
         raise ModelError(f"--class-names has {len(names)} names, but the model {has}")
@@ -170,7 +177,10 @@ def _data_section(shape: Shape, classes: int, names: Sequence[str]) -> dict[str,
 
 
 def _pack(model: Model, net: Network) -> Floats:
-    """Return the flat weights, after checking that the layers need exactly those of the file."""
+    """Copy the imported weights in `net` into the flat weight vector of `model`, and return it.
+
+    The function raises ModelError unless their names and shapes are exactly those that `model` needs.
+    """
     found = {f"layers.{name}": values for name, values in net.weights.items()}
     needed = {tensor.name: tensor.shape for tensor in model.layout}
     for name in sorted(found.keys() | needed.keys()):

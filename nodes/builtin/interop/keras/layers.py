@@ -43,12 +43,16 @@ def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDA
 
 
 def has_bias(layer: KerasLayer) -> bool:
-    """Return the option `use_bias`."""
+    """Return True if a Keras layer has a bias, according to its option `use_bias`."""
     return bool(layer.options.get("use_bias", True))
 
 
 def off(enabled: object) -> bool | None:
-    """Return the value for a key that defaults to true: None to omit it, or False to turn it off."""
+    """Convert a flag to the value of a layer configuration key whose default is true.
+
+    The result is None if `enabled` is true, so that the key is left out of the recipe, and False
+    otherwise.
+    """
     return None if enabled else False
 
 
@@ -63,7 +67,7 @@ def add_activated(net: Network, layer: KerasLayer, kind: str, x: Tensor, **keys:
 
 
 def finish(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    """Add the activation that `add_activated` left out."""
+    """Add a layer's activation as a separate layer, unless `add_activated` has already fused it."""
     is_fused = ACTIVATIONS[layer.options.get("activation")] not in _UNFUSED
     return x if is_fused else _activation(net, layer, x)
 
@@ -93,7 +97,7 @@ def _rectifier(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _value(option: Any) -> Any:
-    """Return an option's value, which Keras wraps if it is an array."""
+    """Return the value of a Keras layer's option, unwrapping it if it was saved as an array."""
     return option.get("config", option)["value"] if isinstance(option, dict) else option
 
 
@@ -247,7 +251,7 @@ def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def merge(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
-    """Convert one of `MERGES`."""
+    """Add a Keras layer that merges several inputs, such as `Add` or `Concatenate`, to `net`."""
     rank, masks = max(len(x.shape) for x in inputs), {x.mask for x in inputs}
     inputs = [
         x if len(x.shape) == rank else net.reshape(net.arrange(x), (*[1] * rank, *x.shape)[-rank:])

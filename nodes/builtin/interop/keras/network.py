@@ -1,7 +1,8 @@
-"""Collects our layers and their weights, and tracks the layout of each Keras tensor.
+"""Collects the paramserver layers and weights into which a Keras model is converted.
 
-Keras usually has channels last, and our convolutions have them first. A tensor stays in whichever
-order its layer produced, and is transposed only for a layer that needs another.
+It also tracks the order in which each tensor's axes are stored. Keras usually puts the channels last,
+whereas paramserver's convolutions put them first. A tensor keeps the order that its layer produced, and
+is transposed only for a layer that needs a different order.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Tensor:
 
     @classmethod
     def plain(cls, name: str, shape: Iterable[int], mask: str | None = None) -> Tensor:
-        """Return a tensor that is stored as in Keras."""
+        """Return a tensor whose axes are stored in the same order as in Keras."""
         shape = tuple(shape)
         return cls(name, shape, tuple(range(len(shape))), mask)
 
@@ -50,7 +51,10 @@ class Tensor:
         return tuple(self.shape[axis] for axis in self.order)
 
     def resized(self, stored: Sequence[int]) -> Tensor:
-        """Return a tensor in the same order with another stored shape, and without a mask."""
+        """Return a copy of this tensor with new sizes and no mask.
+
+        `stored` lists the new sizes in the order in which the axes are stored, and that order is kept.
+        """
         shape = tuple(stored[self.order.index(axis)] for axis in range(len(stored)))
         return Tensor(self.name, shape, self.order)
 
@@ -96,7 +100,10 @@ class Network:
     def add(
         self, kind: str, x: Tensor, *more: str, weights: Arrays | None = None, **keys: Any
     ) -> Tensor:
-        """Add a layer that reads `x` and the layers `more`. The result has the shape of `x`."""
+        """Add a layer of type `kind`, and return its output tensor, which is given the shape of `x`.
+
+        The layer's inputs are `x` and the outputs of the layers named in `more`.
+        """
         is_glue = kind in ("transpose", "reshape", "mask", "pad", "flip") or (
             kind == "activation" and self.scope in self.layers
         )
@@ -114,7 +121,10 @@ class Network:
         return self._shared[key]
 
     def arrange(self, x: Tensor, order: Iterable[int] | None = None) -> Tensor:
-        """Return `x` stored in `order`; by default as in Keras."""
+        """Return `x` with its axes stored in `order`, adding a transpose or reshape layer if needed.
+
+        By default, the axes are put in the order that Keras uses.
+        """
         result = replace(x, order=tuple(range(len(x.shape)) if order is None else order))
         if result.order == x.order:
             return x
@@ -124,7 +134,7 @@ class Network:
         return replace(result, name=self._add_once("transpose", x, axes=axes))
 
     def reshape(self, x: Tensor, shape: Iterable[int]) -> Tensor:
-        """Return the stored values of `x` in another shape, without a mask."""
+        """Reshape `x` to `shape` without reordering its stored values, and drop its mask."""
         shape = tuple(shape)
         name = x.name if shape == x.stored else self._add_once("reshape", x, shape=shape)
         return Tensor.plain(name, shape)
@@ -134,7 +144,7 @@ class Network:
         return self.reshape(self.arrange(x), [math.prod(x.shape)])
 
     def mask(self, x: Tensor, value: float) -> str:
-        """Return the layer that marks the time steps in which `x` differs from `value`."""
+        """Add a layer that marks the time steps at which `x` differs from `value`; return its name."""
         return self._add_once("mask", self.arrange(x), value=float(value))
 
     def zero_masked(self, x: Tensor) -> Tensor:
@@ -144,7 +154,10 @@ class Network:
         return self.add("multiply", self.arrange(x), column.name)
 
     def configs(self, outputs: Iterable[str]) -> list[dict[str, Any]]:
-        """Return the layers on which `outputs` depend, without the `inputs` that are implied."""
+        """Return the recipe configurations of the layers on which the layers `outputs` depend.
+
+        The key `inputs` is left out if a layer reads only the previous layer, which is the default.
+        """
         needed, layers = set(outputs), list[dict[str, Any]]()
         for name, layer in reversed(self.layers.items()):
             if name in needed:

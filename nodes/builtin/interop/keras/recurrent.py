@@ -44,7 +44,10 @@ def _weights(layer: KerasLayer, features: int) -> dict[str, npt.NDArray[Any]]:
 
 
 def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    """Add one recurrent layer, whose output is in the order of its input."""
+    """Add a recurrent layer, or one direction of a bidirectional layer, to `net`.
+
+    The output's time steps are in the same order as the input's, even if the layer runs backward.
+    """
     if x.mask == UNCERTAIN_MASK:
         raise layer.error(
             "a mask that passes through a recurrent layer or TimeDistributed is not supported: not "

@@ -20,7 +20,7 @@ def _rank(layer: KerasLayer) -> int:
 
 
 def _axes(layer: KerasLayer, x: Tensor) -> tuple[int, ...]:
-    """Return the axis of the channels, followed by the spatial axes."""
+    """Return the indices in `x.shape` of the channel axis and then of each spatial axis."""
     rank = _rank(layer)
     if len(x.shape) != rank + 1:
         raise layer.error(f"expects {rank + 1} axes, but its input has shape {list(x.shape)}")
@@ -29,7 +29,7 @@ def _axes(layer: KerasLayer, x: Tensor) -> tuple[int, ...]:
 
 
 def _sizes(layer: KerasLayer, key: str, default: Any = 1) -> list[int]:
-    """Return an option with one value for each spatial axis."""
+    """Return a layer's option `key`, such as `strides`, as a list with one integer per spatial axis."""
     value = layer.options.get(key) or default
     sizes = value if isinstance(value, list) else [value] * _rank(layer)
     if len(sizes) != _rank(layer) or not all(isinstance(n, int) and n > 0 for n in sizes):
@@ -40,7 +40,11 @@ def _sizes(layer: KerasLayer, key: str, default: Any = 1) -> list[int]:
 def _window(
     net: Network, layer: KerasLayer, x: Tensor, size: list[int], stride: list[int]
 ) -> tuple[Tensor, list[int], dict[str, Any]]:
-    """Return the input after any causal padding, the output's size, and our keys of the window."""
+    """Translate the sliding window of a Keras convolution or pooling layer.
+
+    Returns the input with any causal padding added, the spatial size of the output, and the recipe keys
+    that describe the window, such as `kernel_size` and `stride`.
+    """
     dilation, padding = _sizes(layer, "dilation_rate"), layer.options["padding"]
     spans = [(n - 1) * step + 1 for n, step in zip(size, dilation, strict=True)]
     is_centered = max(stride) == 1 and all(n % 2 for n in size) and "Conv" in layer.kind
@@ -159,7 +163,10 @@ def _pooling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _borders(layer: KerasLayer, x: Tensor, key: str) -> list[list[int]]:
-    """Return an option as [before, after] for each stored axis."""
+    """Return a layer's padding or cropping, which is its option `key`, as [before, after] per axis.
+
+    The axes are listed in the order in which `x` stores them.
+    """
     value, rank = np.array(layer.options[key], np.int64), _rank(layer)
     if value.shape == (rank,):
         value = value[:, None]

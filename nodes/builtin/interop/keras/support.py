@@ -1,4 +1,4 @@
-"""The allow-list of Keras layers and options. Whatever it does not name is refused."""
+"""The lists of Keras layers and options that can be imported. All others are rejected."""
 
 from __future__ import annotations
 

@@ -114,7 +114,10 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Mod
 
 
 def train_section(training: Any, notes: list[str]) -> dict[str, Any]:
-    """Return the recipe's `train` section, and add to `notes` what is not carried over."""
+    """Translate a Keras model's optimizer into the `train` section of a recipe.
+
+    A message is appended to `notes` for each setting that the recipe cannot reproduce.
+    """
     entry = (training or {}).get("optimizer_config") or (training or {}).get("optimizer") or ""
     if isinstance(entry, str):
         entry = {"class_name": entry, "config": {}}

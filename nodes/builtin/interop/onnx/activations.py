@@ -18,7 +18,7 @@ OPERATORS = {
 
 
 def activate(g: OnnxGraph, name: str, x: Tensor) -> Tensor:
-    """Apply one of the activations that a layer can fuse."""
+    """Add the ONNX node for the activation `name`, which is one that a layer can fuse, such as ReLU."""
     if name == "leaky_relu":
         return g("LeakyRelu", x, alpha=LEAKY_RELU_SLOPE)
     if name == "hardtanh":

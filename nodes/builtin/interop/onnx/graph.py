@@ -21,7 +21,7 @@ Operand: TypeAlias = Tensor | npt.NDArray[Any] | np.generic
 
 
 def ints(*values: int) -> npt.NDArray[np.int64]:
-    """Return a constant for shapes, axes and indices."""
+    """Return `values` as an int64 array, the type in which ONNX takes shapes, axes and indices."""
     return np.array(values, np.int64)
 
 

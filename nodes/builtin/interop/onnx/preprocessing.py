@@ -154,7 +154,10 @@ def _clip(g: OnnxGraph, x: Tensor, low: float, high: float) -> Tensor:
 
 
 def _unless_missing(g: OnnxGraph, x: Tensor, value: Tensor, instead: Operand) -> Tensor:
-    """Replace the results for missing values, since ONNX does not define how `Clip` treats NaN."""
+    """Return a tensor that equals `instead` where `x` is missing (NaN), and `value` elsewhere.
+
+    Missing values need this explicit handling, because ONNX does not define how `Clip` treats NaN.
+    """
     return g("Where", g("IsNaN", x), instead, value)
 
 
@@ -186,7 +189,10 @@ def _one_hot(g: OnnxGraph, step: OneHot, x: Tensor, *, is_string: bool) -> Tenso
 
 
 def _spellings(category: str) -> list[str]:
-    """Return the usual other spellings that the pipeline normalizes to ``category``."""
+    """Return the other common spellings of a category, such as "True" for "true" or "3.0" for "3".
+
+    The preprocessing pipeline treats them as the same category, so the ONNX model must do so too.
+    """
     if category in ("true", "false"):
         return [category.title(), category.upper()]
     is_integer = category.removeprefix("-").isdecimal() and category.isascii()
@@ -194,7 +200,10 @@ def _spellings(category: str) -> list[str]:
 
 
 def _date_parts(g: OnnxGraph, step: DateParts, x: Tensor) -> list[Tensor]:
-    """Compute the calendar with Hinnant's `civil_from_days`, whose years start in March."""
+    """Add the ONNX nodes that split the Unix timestamps ``x`` into parts such as the year and month.
+
+    The nodes follow Howard Hinnant's `civil_from_days` algorithm, in which a year starts in March.
+    """
 
     def div(value: Tensor, divisor: int) -> Tensor:
         return g("Floor", g("Div", value, np.float64(divisor)))

@@ -94,7 +94,11 @@ def _activations(cell: CellActivations, *, gated: bool, count: int) -> dict[str,
 
 
 def attention(g: OnnxGraph, layer: Attention, inputs: Sequence[Tensor]) -> Tensor:
-    """Attend over [batch, steps, 3 * units]; a step that may attend to none gives zeros."""
+    """Add the ONNX nodes of a multi-head attention layer, and return its output.
+
+    The first input [batch, steps, 3 * units] holds the queries, keys and values. A time step for which
+    all keys are masked gets an output of zeros.
+    """
     x, *masks = inputs
     steps, width = layer.steps, layer.units // layer.heads
     heads = g("Transpose", g.reshape(x, steps, 3, layer.heads, width), perm=[2, 0, 3, 1, 4])

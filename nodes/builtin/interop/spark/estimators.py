@@ -44,7 +44,7 @@ def _to_columns(value: Any) -> Any:
 
 
 def _to_recipe(value: Any) -> Any:
-    """Return a value that Spark can save as JSON."""
+    """Convert a recipe, given as a mapping or a path, to a value that Spark can save as JSON."""
     return dict(value) if isinstance(value, Mapping) else _to_path(value)
 
 
@@ -150,7 +150,11 @@ class SparkRegressor(SparkEstimator):
 
 @contextlib.contextmanager
 def _run_directory(parent: str | None) -> Iterator[Path]:
-    """Yield a new run's directory. A temporary one stays if an error can refer to its files."""
+    """Yield the output directory for a new run, inside `parent` or else in a temporary location.
+
+    A temporary directory is deleted afterward. If the run fails and has written files there, it is
+    kept, because the error message may refer to them.
+    """
     if parent is not None:
         yield Path(parent) / new_run_name("spark")
         return

@@ -138,7 +138,10 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
 
     @cached_property
     def _artifact(self) -> Path:
-        """A copy of the model file. Executors may fetch it at any time, so it stays until exit."""
+        """A temporary copy of the model file, for Spark to distribute to its executors.
+
+        The copy is kept until the process exits, because an executor may fetch it at any time.
+        """
         directory = tempfile.mkdtemp(prefix="paramserver-spark-")
         atexit.register(shutil.rmtree, directory, ignore_errors=True)
         path = Path(directory) / f"model-{uuid.uuid4().hex}.safetensors"

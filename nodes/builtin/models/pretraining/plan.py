@@ -155,7 +155,7 @@ class Pretraining:
         return next((i for i, end in enumerate(self.start_epochs[1:]) if epoch < end), None)
 
     def layers(self) -> tuple[PretrainedLayer, ...]:
-        """Return the description of each stage for the run specification."""
+        """Return the name and epoch count of each pretraining stage, for the run's `RunSpec`."""
         count = len(self.stages)
         return tuple(
             PretrainedLayer(
@@ -309,7 +309,11 @@ def _unfreeze(config: ModelConfig, frozen: Sequence[str]) -> ModelConfig:
 
 
 def _extras(model: Model, pretrained: Sequence[int], pretrain: PretrainConfig) -> list[Weight]:
-    """Return the extra tensors that pretraining needs: visible biases and persistent chains."""
+    """Return the tensors that pretraining needs in addition to the model's own weights.
+
+    These are the biases of the visible units and, for persistent contrastive divergence, the states of
+    the Gibbs chains.
+    """
     extras = []
     for index in pretrained:
         name, layer = model.vertices[index].name, model.layers[index]

@@ -18,7 +18,7 @@ FIRST_STREAM_ID = 1 << 20
 
 
 def chain_rows(stage: PretrainingStage, share: MicrobatchInfo) -> Span:
-    """Return the rows of the RBM's Gibbs chains that this microbatch advances.
+    """Return which of an RBM's persistent Gibbs chains this microbatch advances, as a range of rows.
 
     The range is empty unless persistent contrastive divergence (Tieleman 2008) is enabled.
     """
