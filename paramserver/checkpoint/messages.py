@@ -45,7 +45,7 @@ class ReserveBuffers(RequestMessage[SlicesLeft]):
 class PinSlicesReply:
     """The reply to `PinSlices`, with the update count of each slice.
 
-    The counts are committed, unless a slice has not reached the request's ``target`` yet.
+    All replicas have these updates, unless a slice has not reached the request's ``target`` yet.
     """
 
     updates: list[Count]
@@ -97,9 +97,10 @@ class WriteSlices(RequestMessage[WriteSlicesReply]):
 
 
 class LastCheckpoint(NamedTuple):
-    """Says that a table's final checkpoint before the peer ``leaving`` shuts down is in the storage.
+    """A notice that a table has been saved, so that the peer ``leaving`` can shut down.
 
-    The ``primaries`` that wrote it accept no pushes for as long as that peer is one of the replicas.
+    The ``primaries`` that wrote this final checkpoint accept no pushes for as long as that peer is one
+    of the table's replicas.
     """
 
     leaving: PeerId
@@ -147,7 +148,7 @@ class DropStoredTable(RequestMessage[Acknowledged]):
 
 @message(248)
 class CheckSlices(RequestMessage[Acknowledged]):
-    """Ask a shard to confirm that it sees the ``files`` of all slices of a run's checkpoint."""
+    """Ask a shard to check that its storage has the ``files`` of all slices of a run's checkpoint."""
 
     run: RunName
     checkpoint: Folder
@@ -179,9 +180,9 @@ class ReadStoredWeights(RequestMessage[Acknowledged]):
 
 @message(251)
 class DeleteCheckpoints(RequestMessage[Acknowledged]):
-    """Ask a shard to collect a run's garbage; see `RunSlices.collect`.
+    """Ask a shard to delete the stored slices that a run no longer needs; see `RunSlices.collect`.
 
-    ``abandoned`` are further checkpoints to delete, which their writer will never commit.
+    ``abandoned`` names unfinished checkpoints that will never be committed, and are deleted too.
     """
 
     run: RunName

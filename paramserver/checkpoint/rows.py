@@ -99,10 +99,11 @@ def lookup_rows(keys: Keys, weights: Floats, ids: Ids, check: _Check | None = No
 
 
 def _find(keys: Keys, ids: Ids, check: _Check | None) -> tuple[Positions, Positions]:
-    """Return the indices of the ``ids`` that are among ascending ``keys``, and their positions.
+    """Search for ``ids`` in the ascending ``keys``.
 
-    ``check`` gets the positions of the rows on both sides of where each search has ended. If those
-    are intact, the result is right, even if the search has passed other keys that are not.
+    Returns the indices of the IDs that were found, and their positions in ``keys``. ``check`` is called
+    with the positions on both sides of where each search ended, to verify their checksums. If those
+    keys are intact, the result is right even if other keys are corrupt.
     """
     if not len(keys):
         return np.empty(0, np.intp), np.empty(0, np.intp)
@@ -195,7 +196,7 @@ class MappedRows:
             pass
 
     def offsets(self, slices: int) -> list[int]:
-        """Return the positions at which the rows divide among the slices of a table."""
+        """Return the boundaries that split the sorted rows among a table's ``slices`` slices."""
         return slice_offsets(self._keys, slices)
 
     def read(self, start: int, stop: int) -> RowBlock:

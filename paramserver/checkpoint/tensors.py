@@ -182,7 +182,11 @@ class MappedTensors:
         return np.frombuffer(content, _DTYPES[dtype]).reshape(stop - start, *shape)
 
     def read_bytes(self, name: str, start: int, stop: int) -> bytes:
-        """Copy a range of a tensor's bytes, and leave none of the file's pages in this process."""
+        """Return a copy of the bytes ``[start, stop)`` of a tensor.
+
+        The mapped pages are released afterward, so that reading a large file does not grow the
+        process's resident memory.
+        """
         first, last = self._spans[name]
         start, stop = first + start, min(first + stop, last)
         if start >= stop:

@@ -311,7 +311,11 @@ class Client:
         return self._maps.view.map
 
     async def _find(self, name: object) -> TableEntry:
-        """Return a table's entry in the cluster map, allowing for a peer whose map lags behind."""
+        """Return a table's entry in the cluster map.
+
+        If the table is missing, this first waits briefly for a newer map, and for tables to be restored
+        from the storage.
+        """
         if not isinstance(name, str):
             raise UserError(f"a table name must be a string, not {name!r:.50}")
         cluster_map = await self.cluster_map()
@@ -327,7 +331,11 @@ class Client:
             await self._ask_leader(AwaitRestore(), self._deadline())
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
-        """Return a table handle with its own incarnation, since each handle numbers its own pushes."""
+        """Create a handle to a table.
+
+        Each handle numbers its pushes separately, so each gets a worker identity of its own. Otherwise
+        the shards would mistake one handle's pushes for retries of another's.
+        """
         router = Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout)
         return TableClient(router, new_identity(self._me.name))
 

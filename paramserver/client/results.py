@@ -61,7 +61,7 @@ class PushResult:
     duplicates: int = 0
 
     def add(self, reply: PushReply) -> None:
-        """Add the reply of one primary."""
+        """Merge one primary's reply into the combined result of the push."""
         self.committed = self.committed and reply.committed
         self.slices += reply.slices
         self.staleness += reply.staleness
@@ -69,5 +69,5 @@ class PushResult:
 
     @property
     def duplicate(self) -> bool:
-        """True if every slice already had the push."""
+        """True if the push changed nothing, because every slice had applied it before."""
         return self.slices == 0 and self.duplicates > 0

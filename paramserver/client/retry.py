@@ -40,7 +40,7 @@ class Deadline:
 
 
 class RetryState:
-    """The backoff between the attempts of one request, which end at its operation's ``deadline``."""
+    """Tracks the delay between the retries of one request. Retries stop at ``deadline``."""
 
     def __init__(
         self, source: MapSource, deadline: Deadline, record: Callable[[int], None] = lambda _: None

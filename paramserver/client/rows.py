@@ -99,7 +99,10 @@ class RowPayload:
         self._rows = [(block, slice_offsets(block.keys, slices)) for block in rows]
 
     def split(self, group: SliceGroup, bounds: Sequence[int]) -> list[SliceGroup]:
-        """Halve a group until each part has one slice, or at most `MAX_REQUEST_BYTES` of rows."""
+        """Split a group of slices into smaller groups whose row gradients each fit in one request.
+
+        The group is halved until each part has at most `MAX_REQUEST_BYTES` of rows, or only one slice.
+        """
         indices, middle = group.indices, len(group.indices) // 2
         size = sum([b.part(at[indices[0]], at[indices[-1] + 1]).nbytes for b, at in self._rows])
         if not middle or size <= MAX_REQUEST_BYTES:

@@ -255,6 +255,9 @@ def body_for(call: GroupCall, gradient: Floats | Encoded) -> memoryview:
 
 
 def _restricted(message: PushSums, start: int, stop: int) -> PushSums:
-    """Return a push without the groups and unused ranges outside elements ``[start, stop)``."""
+    """Return a copy of a push for the primary that holds the elements ``[start, stop)``.
+
+    The copy keeps only the parameter groups and unused ranges that overlap these elements.
+    """
     subtrees = [s._replace(unused=overlapping(s.unused, start, stop)) for s in message.subtrees]
     return replace(message, subtrees=subtrees, groups=overlapping(message.groups, start, stop))

@@ -67,7 +67,11 @@ def split_value(table: str, value: object, known: Shapes = None) -> tuple[Shapes
 # The recursive functions in this module are not nested. A nested function that calls itself forms a
 # reference cycle with its closure, which keeps the arrays alive until the cycle collector runs.
 def _collect(table: str, arrays: Arrays, value: Any, path: str, depth: int, known: Any) -> Any:
-    """Add the arrays under ``path`` to ``arrays``, and return their shapes."""
+    """Walk the nested dicts and lists in ``value``, and add each array to ``arrays`` by its path.
+
+    ``path`` is the path of ``value`` itself. Returns the same nested structure with shapes in place of
+    the arrays.
+    """
     if depth > MAX_DEPTH:
         raise UserError(f"table {table!r} expects at most {MAX_DEPTH} levels of nesting")
     if isinstance(value, Mapping):

@@ -206,7 +206,7 @@ class TableVectors:
         put: tuple[int, Floats] | None = None,
         get: tuple[int, Floats] | None = None,
     ) -> list[list[float]]:
-        """Send a request for all slices; return each slice's partial dot products."""
+        """Send one `CombineVectors` request to all slices; return each slice's partial dot products."""
         if self._busy:
             raise Rejected(
                 f"the vectors of table {self._table!r} are busy or have failed: reopen them"

@@ -108,7 +108,7 @@ class LoopbackChannel:
             del future  # a failed future and this frame would form a reference cycle
 
     async def _copy(self, body: Sequence[Buffer], timeout: float) -> ReceiveBuffer:
-        """Copy a body into a buffer from the budget, waiting for memory if necessary."""
+        """Copy a request's body into a `ReceiveBudget` buffer, waiting for memory if necessary."""
         pieces = [byte_view(piece) for piece in body]
         length = sum(map(len, pieces))
         acquired = self._quota.acquire(length)
@@ -163,7 +163,7 @@ class LoopbackChannel:
         return ""
 
     def send_progress(self, progress: Progress, number: int) -> None:
-        """Report progress to request ``number``."""
+        """Tell the sender of request ``number`` about progress, which extends its timeout."""
         pending = self._pending.get(number)
         if pending is None:
             return

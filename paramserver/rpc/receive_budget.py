@@ -56,7 +56,10 @@ class RequestBody(abc.ABC):
 
 
 class UnpooledBody(RequestBody):
-    """A body that is not charged to the budget, because it is small or is in its sender's memory."""
+    """A request body that does not count against the memory limit of the `ReceiveBudget`.
+
+    Such a body is either small or still in its sender's memory.
+    """
 
     def release(self) -> None:
         """Do nothing: the buffer is not pooled."""
@@ -231,10 +234,11 @@ class BodyProgress(NamedTuple):
 def find_stalled(
     before: Mapping[T, BodyProgress], now: Mapping[T, BodyProgress], seconds: float
 ) -> list[T]:
-    """Return the keys of bodies that will not finish within `MAX_TRANSFER_TIME`, slowest first.
+    """Find the uploads that are too slow to finish within `MAX_TRANSFER_TIME`.
 
-    Rates are measured between the samples ``before`` and ``now``, taken ``seconds`` apart. Among
-    equal rates, the body that has been stalled the longest comes first.
+    Returns their keys in ``now``, slowest first. Rates are measured between the samples ``before`` and
+    ``now``, taken ``seconds`` apart. Among equal rates, the body that has been stalled the longest
+    comes first.
     """
     stalled: list[tuple[float, float, int, T]] = []
     for key, body in now.items():

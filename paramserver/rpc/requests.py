@@ -36,7 +36,7 @@ class Requester(Protocol):
         """The remote address as ``ip:port`` or ``unix:…``, or an empty string if there is no socket."""
 
     def send_progress(self, progress: Progress, number: int) -> None:
-        """Report progress to request ``number``."""
+        """Tell the sender of request ``number`` about progress, which extends its timeout."""
 
     def add_close_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call ``callback`` when the connection closes; at once if it has closed already.

@@ -89,7 +89,7 @@ class Applier:
         self.published = Notifier()
 
     async def prepare(self) -> None:
-        """Open the device. Optimizer kernels are compiled on first use."""
+        """Open the compute device. The optimizer kernels are compiled later, on first use."""
         loop = asyncio.get_running_loop()
         self._device = await loop.run_in_executor(self._thread, self._open_device)
         self._codec_runner = CodecRunner(self._device.info)
@@ -274,7 +274,7 @@ class Applier:
 
 
 def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> ParamserverError | None:
-    """Call the work's `finish` or `fail`, and return the error to report, if any.
+    """Call `finish` on work that succeeded or `fail` on work that failed; return any error to report.
 
     An unexpected error may have left the table partially updated, so the table is quarantined.
     """

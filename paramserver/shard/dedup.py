@@ -156,7 +156,7 @@ class DedupLog:
             self._expire_oldest()
 
     def _advance(self, worker: PeerId, acknowledged_below: int) -> _Window:
-        """Slide a worker's window past its acknowledged pushes, and return the window.
+        """Forget a worker's acknowledged pushes, and return the window of its remaining pushes.
 
         The worker becomes the most recently active, and so the last to be expired.
         """

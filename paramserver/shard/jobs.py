@@ -44,7 +44,7 @@ class Sum:
 
 @dataclass(slots=True)
 class Average:
-    """Write ``total / examples``, rounded to float32, to ``out``.
+    """An operation that writes the mean ``total / examples``, rounded to float32, to ``out``.
 
     A weighted mean of finite values cannot overflow.
     """

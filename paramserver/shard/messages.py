@@ -389,9 +389,10 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
 
 @message(238)
 class SlicesLeft:
-    """Reply to `ReserveBuffers`, `CountUnloaded` and `LoadSlices`: the slices not done yet.
+    """The number of slices that a primary has not finished preparing or loading.
 
-    ``progress`` grows while a primary loads a slice that has many rows.
+    This is the reply to `ReserveBuffers`, `CountUnloaded` and `LoadSlices`. ``progress`` grows while a
+    primary loads a slice that has many rows.
     """
 
     slices: Count

@@ -132,7 +132,10 @@ class PinWork(Work):
         self._stopped = False
 
     def prepare(self) -> Job:
-        """Return an empty job: the work only has to run between two updates."""
+        """Return a job with no operations, because pinning computes nothing.
+
+        The work goes through the applier's queue only so that it runs between two updates.
+        """
         return Job(())
 
     def finish(self, job: Job) -> None:
@@ -160,10 +163,11 @@ class PinWork(Work):
         self._on_change()
 
     def choose(self, updates: int) -> None:
-        """Keep only the newest pinned version of each slice whose count is at most ``updates``.
+        """Choose the version to checkpoint: each slice's newest with at most ``updates`` updates.
 
-        A slice that has not reached this count keeps replacing its pinned version as updates arrive.
-        A slice whose first pinned version was already beyond the count keeps that version.
+        The other pinned versions are released. A slice that has not reached this count keeps replacing
+        its pinned version as updates arrive. A slice whose first pinned version was already beyond the
+        count keeps that version.
         """
         self._target = updates
         for kept in self._kept.values():
@@ -192,7 +196,10 @@ class PinWork(Work):
                 slice_.on_publish = None
 
     def take(self, slice_: Slice) -> SliceSnapshot:
-        """Hand over a slice's chosen version after `stop`; the caller must release it."""
+        """Return the pinned version that `choose` selected for a slice. Call `stop` first.
+
+        The caller becomes responsible for releasing the version.
+        """
         (snapshot,) = self._kept.pop(slice_.index)
         return snapshot
 

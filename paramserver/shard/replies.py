@@ -76,7 +76,7 @@ def why_unreadable(table: ShardTable, slices: Sequence[Slice], step: int | None)
 
 
 def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
-    """Build a reply with the slices' weights; see `Slice.pin`."""
+    """Build the reply to a pull, with the weights that `Slice.pin` selects for ``step``."""
     versions, body, unpin = pin_weights(slices, step, uncommitted=uncommitted)
     return Response(PullReply(True, versions, committed_step(slices)), body, on_sent=unpin)
 

@@ -332,7 +332,10 @@ class Shard:
         counts: Sequence[Sequence[int]],
         decoded: Floats | None,
     ) -> tuple[Floats, list[list[Rows]]]:
-        """Split a push's body into its dense values and, for each gradient, the rows of each slice."""
+        """Parse the body of a push into its dense gradient values and its row gradients.
+
+        The row gradients are a nested list, indexed first by gradient and then by slice.
+        """
         body, encoded = request.body, decoded is not None
         has_rows = bool(table.spec.rows) or any(counts)
         if not has_rows and not encoded:
@@ -586,7 +589,10 @@ class Shard:
             self._applier.submit(work, work.release)
 
     def _apply_unblocked_steps(self) -> None:
-        """Apply the steps that waited for a commit or a norm, even if their requests are gone."""
+        """Apply the BSP steps that no longer have to wait for replication or for the gradient norm.
+
+        The steps are applied even if the requests that pushed their gradients have ended.
+        """
         for table in self._store.tables.values():
             if table.blocked and (slices := unblocked_slices(table)):
                 self._advance(table, slices)

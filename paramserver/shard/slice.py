@@ -286,7 +286,7 @@ class Slice:
             self._retire(old)
 
     def trim_rows(self, unacknowledged: int) -> None:
-        """Free the logs of the rows that neither a reader nor the successor can need any more."""
+        """Free the undo and redo logs of row updates that no reader or successor can need any more."""
         if self.rows is not None and self.committed is not None:
             uncommitted = self.n - self.committed.n
             retained = self.retained_steps if self.has_steps else 0
@@ -390,7 +390,10 @@ class Slice:
             snapshot.rows.release()
 
     def complete_snapshot(self, snapshot: SliceCopy) -> None:
-        """Mark ``snapshot`` as filled with the current version, and pin the rows if it wants them."""
+        """Record that the current weights have been copied into ``snapshot``.
+
+        If the snapshot is to include the sparse tables, this also pins the slice's rows.
+        """
         snapshot.n, snapshot.done = self.n, True
         if snapshot.wants_rows and self.rows is not None:
             snapshot.rows = self.rows.pin()

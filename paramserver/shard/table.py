@@ -153,7 +153,7 @@ class ShardTable:
         self.dedup.drop(index)
 
     def end_pushes(self, slice_: Slice, pushes: Iterable[DedupEntry], *, applied: bool) -> None:
-        """Record that the pushes of a slice's round are no longer in flight."""
+        """Record in the deduplication log that a DiLoCo round's pushes were applied or rolled back."""
         bit = 1 << slice_.index
         for name, incarnation, sequence, *_ in pushes:
             self.dedup.end(PeerId(name, incarnation), sequence, bit, bit if applied else 0)
@@ -165,7 +165,10 @@ class ShardTable:
             slice_.sums.reset()
 
     def holds(self, slice_: Slice) -> bool:
-        """Return True if this shard has been the slice's primary ever since it was looked up."""
+        """Return True if ``slice_`` is still the object with which this shard serves that slice.
+
+        The result is False if the shard has lost the slice, even if it has regained the slice since.
+        """
         return self.slices.get(slice_.index) is slice_
 
     def raise_if_moved(self, slices: Iterable[Slice]) -> None:

@@ -186,9 +186,10 @@ class Checkpointer:
         )
 
     async def _snapshot_at(self, step: int, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
-        """Take the snapshot at the start of ``step``, however long the run takes to get there.
+        """Return the scheduler's state and a snapshot of the table, both from the start of ``step``.
 
-        The scheduler reaches the step after the shards, so from then on their wait is bounded.
+        This waits however long the run takes to reach the step. The shards normally reach it before the
+        scheduler, so they are given only a limited time once the scheduler has reached it.
         """
         now, timeout = asyncio.get_running_loop().time, self.spec.recovery_timeout
         deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
@@ -260,7 +261,10 @@ class Checkpointer:
         await self.resume(checkpoint, table.updates)
 
     async def resume(self, checkpoint: Checkpoint, updates: int) -> None:
-        """Resume the run from a checkpoint's state, once the shards have its ``updates``."""
+        """Tell the scheduler to resume the run from the state that a checkpoint saved.
+
+        The shards must already have the checkpoint's weights, whose update count is ``updates``.
+        """
         resume = ResumeRun(run=self.spec.name, state=dict(checkpoint.run), updates=updates)
         await self.pool.request(self.run_address(), resume, timeout=self.spec.timeout)
 

@@ -155,7 +155,9 @@ class Checkpoint:
             return tuple(file.get_tensor(name) for name in names)
 
     def rows(self) -> list[RowSource]:
-        """Map the records of each store of rows, which stay readable if the checkpoint is deleted.
+        """Memory-map the checkpoint's sparse tables, and return one reader per row store.
+
+        The readers keep working if the checkpoint is deleted.
 
         Raises:
             BadCheckpoint: The tensors do not match the run's sparse tables.
@@ -164,12 +166,16 @@ class Checkpoint:
 
 
 def checkpoint_name(run: str, attempt: int, step: int, *, stored: bool) -> str:
-    """Return the name of a checkpoint's directory; ``stored`` if the storage has its slices."""
+    """Return the name of a checkpoint's directory.
+
+    ``stored`` is True if the checkpoint's slices are in ``cluster.storage`` instead of in the
+    directory.
+    """
     return f"{run}-{attempt}-{step:09d}{STORED_SUFFIX if stored else ''}"
 
 
 def step_of(run: Mapping[str, Any]) -> int:
-    """Return the `Checkpoint.step` of a snapshot of the scheduler's state."""
+    """Return the step number for a checkpoint, given the scheduler's saved state ``run``."""
     return int(run["step"] if run["consistency"] == "bsp" else run["steps"])
 
 
@@ -229,7 +235,7 @@ class PartialCheckpoint:
         self.directory = parent / f".{self.final.name}.part"
 
     def begin(self, write_model: Callable[[Path], None]) -> bool:
-        """Write the dense tensors; return False if the checkpoint exists already."""
+        """Start the checkpoint by writing its dense tensors; return False if it exists already."""
         self._parent.mkdir(parents=True, exist_ok=True)
         _remove_partial(self._parent)
         if self.final.exists():
@@ -290,10 +296,10 @@ class PartialCheckpoint:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def make_room(self, error: Exception) -> None:
-        """Clean up after a failed stage. If the disk is full, delete an older checkpoint to make room.
+        """Prepare to retry a failed write, by deleting the incomplete files and an old checkpoint.
 
-        Raises:
-            NotReady: Beginning again would not help.
+        The old checkpoint is deleted only if the disk is full. Raises `NotReady`, caused by ``error``,
+        if no checkpoint was deleted, because a retry would then not help.
         """
         self.discard()
         if not _free_space(self._parent):
@@ -470,9 +476,9 @@ def attempt_and_step(directory: Path) -> tuple[int, int]:
 
 
 def is_ahead(checkpoint: str | None, other: str | None) -> bool:
-    """Return True if a checkpoint has training that ``other`` lacks, judging by their names.
+    """Return True if ``checkpoint`` has a later attempt or a later step than ``other``.
 
-    None, like an invalid name, stands for no checkpoint.
+    Only the directory names are compared. None or an invalid name counts as no checkpoint.
     """
 
     def position(name: str | None) -> tuple[int, int]:

@@ -102,7 +102,10 @@ async def write_rows(
 async def _extending(
     source: Path, target: Path, added: Mapping[str, TensorInfo]
 ) -> AsyncIterator[TensorWriter]:
-    """Enter and exit `extend_safetensors` off the event loop: it copies, syncs and deletes."""
+    """Wrap the context manager `extend_safetensors` for use on the event loop.
+
+    Entering and exiting it involve blocking file I/O, so both run in an executor.
+    """
     loop, stack = asyncio.get_running_loop(), contextlib.ExitStack()
     try:
         file = extend_safetensors(source, target, added)
@@ -137,7 +140,7 @@ class _SavedRecords:
 
 @dataclass(frozen=True, slots=True)
 class _WarmRecords:
-    """The `RowSource` of a warm start: a model's weights, and a new optimizer state."""
+    """A `RowSource` that yields a saved model's rows with fresh optimizer state, for a warm start."""
 
     rows: MappedRows
     spec: RowsSpec
@@ -155,7 +158,9 @@ class _WarmRecords:
 
 
 def saved_rows(spec: TableSpec, model: Path, state: Path) -> list[RowSource]:
-    """Map the records of each store from a checkpoint's files; they may be deleted afterwards.
+    """Memory-map the sparse tables in a checkpoint's files, and return one reader per row store.
+
+    The readers keep working if the files are deleted.
 
     Raises:
         BadCheckpoint: The files do not match the table.

@@ -64,7 +64,7 @@ class PinnedRows:
             await self._tell_holders(KeepPinned(self.id), self._timeout)
 
     async def release(self) -> None:
-        """Unpin the rows. A shard that does not hear of it unpins them after a while."""
+        """Ask the shards to unpin the rows. A shard that misses the request unpins them later."""
         timeout = min(PROBE_TIMEOUT, self._timeout)
         await self._tell_holders(KeepPinned(self.id, release=True), timeout)
 
@@ -118,7 +118,7 @@ class PinnedRows:
                 yield block
 
     def _is_replica(self, holder: Member) -> bool:
-        """Return False once the leader has replaced a shard in all of the table's chains."""
+        """Return True if the shard ``holder`` is still a replica of at least one slice of the table."""
         entry, members = self._router.entry, self._router.source.view.map.members
         return any(members[at].id == holder.id for block in entry.blocks for at in block.chain)
 
@@ -151,14 +151,17 @@ class PinnedRows:
 
 
 class RowSource(Protocol):
-    """The records of one store, by ascending key. Its methods may block, and are thread-safe."""
+    """A reader of the saved rows of one row store, in ascending order of their keys.
+
+    Its methods may block, and are thread-safe.
+    """
 
     @property
     def width(self) -> int:
-        """The columns of a record."""
+        """The number of float32 values in each record."""
 
     def offsets(self, slices: int) -> list[int]:
-        """Return the positions at which the records are divided among ``slices`` slices."""
+        """Return the boundaries that split the sorted records among a table's ``slices`` slices."""
 
     def read(self, start: int, stop: int) -> RowBlock:
         """Return the records at positions ``[start, stop)``."""

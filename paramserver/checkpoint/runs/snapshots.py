@@ -58,7 +58,10 @@ class SnapshotClient(TableClient):
 
     @contextlib.asynccontextmanager
     async def pin_rows(self) -> AsyncIterator[PinnedRows]:
-        """Yield the ``rows`` for `snapshot`; they stay pinned until the block or this process ends."""
+        """Yield a `PinnedRows` handle to pass to `snapshot` as its ``rows`` argument.
+
+        The shards keep the snapshot's rows pinned until the ``async with`` block or this process ends.
+        """
         self._snapshots += 1
         name = f"{self.me.incarnation}-{self._snapshots}-{self.name}-{self.router.attempt}"
         pinned = PinnedRows(self.router, name)

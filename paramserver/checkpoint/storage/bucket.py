@@ -1,4 +1,4 @@
-"""A bucket of an object store, through obstore."""
+"""Reads and writes a bucket of an object store, such as S3, with the ``obstore`` library."""
 
 from __future__ import annotations
 
@@ -131,7 +131,10 @@ class Bucket:
         return SmallObject(bytes(content), version, meta["last_modified"].timestamp())
 
     def write_if(self, key: str, content: bytes, version: dict[str, Any] | None) -> bool:
-        """Write an object only if it has ``version``, or for None, is absent; return True if so."""
+        """Write an object only if its current version is ``version``; return True if it was written.
+
+        If ``version`` is None, the object is written only if it does not exist yet.
+        """
         errors = self._obstore.exceptions
         conflicts = errors.AlreadyExistsError, errors.PreconditionError
         with self._errors(key), contextlib.suppress(*conflicts):

@@ -1,4 +1,4 @@
-"""Durable files by key, in a shared folder or under a prefix of an object store."""
+"""Stores files durably by key, in a shared folder or under a prefix of an object store."""
 
 from __future__ import annotations
 
@@ -134,7 +134,10 @@ class LocalDirectory(Directory):
 
     @contextlib.contextmanager
     def _staged(self, key: str, parts: Sequence[Content]) -> Iterator[tuple[Path, Path]]:
-        """Yield a durable temporary file with the content, and the path that it is meant for."""
+        """Write ``parts`` to a synced temporary file; yield its path and the final path of ``key``.
+
+        The caller renames or links the file to the final path. The temporary file is deleted afterward.
+        """
         path = self._root / key
         staged = path.with_name(f"{path.name}.{secrets.token_hex(8)}.part")
         with self._errors("write", key):

@@ -1,4 +1,4 @@
-"""Object store URLs, such as ``s3://bucket/key``, in the places that take a path."""
+"""Lets an object store URL, such as ``s3://bucket/key``, be used where a file path is expected."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _URL = re.compile(rf"({'|'.join(SCHEMES)}):/+(.*)", re.DOTALL)  # `Path` merges 
 
 
 class ObjectUrl(PosixPath):
-    """A URL with the name and suffix of a path. No file can be opened with it."""
+    """An object store URL that subclasses `Path`, so that ``name``, ``suffix`` and ``parent`` work.
+
+    It cannot be opened as a file.
+    """
 
     def __str__(self) -> str:
         return super().__str__().replace(":/", "://", 1)

@@ -75,7 +75,11 @@ class _Schedule:
 
     @property
     def is_failing(self) -> bool:
-        """True if the last checkpoint failed, and no failover or restore explains that."""
+        """True if the table's checkpoint failures should be reported as a problem.
+
+        A storage error counts at once. Other errors count only after more than `QUIET_FAILURES`
+        failures, because a failover or a restore also causes them for a while.
+        """
         if isinstance(self.error, StorageFailed):
             return self.failures > 0
         return self.failures > QUIET_FAILURES
@@ -228,7 +232,7 @@ class TableCheckpointer:
 
 
 class _Checkpoint:
-    """One try to checkpoint a table, with the primaries of one cluster map."""
+    """One attempt to checkpoint a table, using the primaries that one cluster map names."""
 
     def __init__(
         self,
@@ -293,7 +297,10 @@ class _Checkpoint:
         await primaries.end(self._id, self._leaving)
 
     async def _write(self, stored: TableLog, schedule: _Schedule, updates: int) -> list[SliceFile]:
-        """Have all slices written, at ``updates`` if possible, and return their files."""
+        """Ask the primaries to write their pinned slices to the storage, and return the files.
+
+        Each slice is written as of the update count ``updates``, if possible.
+        """
         if self._leaving is not None and self._entry.spec.consistency != "bsp":
             updates = 0  # the table is paused, so no slice would catch up
         message = WriteSlices(self._name, self._id, updates, schedule.failures < MAX_EXACT_FAILURES)

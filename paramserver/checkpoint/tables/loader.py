@@ -1,4 +1,4 @@
-"""A shard's part in a restore: it reads the slices of which it is the primary from the storage."""
+"""Restores tables on a shard, by loading the slices that it is the primary of from the storage."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class SliceLoader:
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Load every slice that becomes this shard's without weights, until cancelled."""
+        """Load each newly assigned slice that has no weights from its checkpoint, until canceled."""
         async with asyncio.TaskGroup() as group:
             self._group = group
             try:

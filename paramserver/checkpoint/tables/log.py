@@ -47,7 +47,7 @@ _POSITION = re.compile(rf"{ROOT}/[^/]+/(?:log|slices)/(\d{{6,15}})-(\d{{10,15}})
 
 
 class LogPosition(NamedTuple):
-    """A position in the log. The names of positions sort as the positions do."""
+    """A position in a table's log of checkpoints. Its string form sorts in the same order."""
 
     segment: int
     number: int
@@ -77,7 +77,10 @@ class _Records(NamedTuple):
 
 
 class Head(NamedTuple):
-    """The next free position of a log, and its newest manifest, if any, with its position."""
+    """The end of a checkpoint log: its next free position, and its newest manifest with its position.
+
+    ``newest`` and ``manifest`` are None if the log has no checkpoint.
+    """
 
     next: LogPosition
     newest: LogPosition | None
@@ -85,7 +88,10 @@ class Head(NamedTuple):
 
 
 class SliceFiles:
-    """The slices of the checkpoints under ``prefix``. Calls also raise the errors of `Directory`."""
+    """Reads and writes the slice files of the checkpoints under ``prefix`` in the storage.
+
+    Every method may also raise the errors of `Directory`.
+    """
 
     def __init__(self, storage: Directory, prefix: str) -> None:
         self._storage = storage
@@ -126,7 +132,10 @@ class SliceFiles:
         )
 
     def not_shared(self) -> StorageFailed:
-        """Return the error for slices that the shards have written, but that this shard cannot see."""
+        """Return the error to raise if other shards' slice files are missing from this shard's storage.
+
+        This happens if ``cluster.storage`` is not the same location on all shards.
+        """
         return StorageFailed(
             f"slices that other shards wrote are not in {self.location}: cluster.storage must be "
             "the same folder or bucket on all shards"
@@ -146,7 +155,7 @@ class SliceFiles:
 
 
 class TableLog(SliceFiles):
-    """The checkpoints of the table in ``folder``."""
+    """The log of one table's checkpoints, which is kept in ``folder`` in the storage."""
 
     def __init__(self, storage: Directory, folder: str) -> None:
         super().__init__(storage, f"{ROOT}/{folder}")
@@ -176,7 +185,7 @@ class TableLog(SliceFiles):
             raise self.fenced()
 
     def fenced(self) -> Fenced:
-        """Return the error for a writer whose table has been taken over."""
+        """Return the error for a commit that is refused because the table was restored elsewhere."""
         return Fenced(
             f"{self.location} has been restored elsewhere: if two clusters share cluster.storage, "
             "give each its own cluster.name"
@@ -206,9 +215,10 @@ class TableLog(SliceFiles):
         raise NotReady(f"another shard has committed a checkpoint in {self.location}: retry")
 
     def collect(self, keep: int) -> None:
-        """Delete all but the newest ``keep`` checkpoints, and what failed writers left behind.
+        """Delete all but the newest ``keep`` checkpoints, and the files left by failed writers.
 
-        Files at free positions stay: their writer may still commit them.
+        Files for log positions that have no record yet are kept, because their writer may still commit
+        them.
         """
         records = self._records()
         kept = {position: self._manifest(position) for position in records.manifests[-keep:]}
@@ -228,7 +238,10 @@ class TableLog(SliceFiles):
         self._storage.delete(sorted(self._storage.list(self._prefix).keys() - {self._tombstone}))
 
     def describe(self, *, in_use: bool) -> StoredTable | None:
-        """Describe the newest checkpoint, if any. Removes a dropped table unless it is ``in_use``.
+        """Describe the table's newest checkpoint, or return None if it has none or was dropped.
+
+        Unless ``in_use`` is True, this also deletes a dropped table's remaining files and its
+        tombstone.
 
         Raises:
             BadCheckpoint: The newest manifest is corrupt.
@@ -281,7 +294,7 @@ class TableLog(SliceFiles):
 
 
 def _parse(key: str) -> tuple[LogPosition | None, str]:
-    """Return the position that a file belongs to, if any, and the rest of its key."""
+    """Split a file's key into the log position that it names, if any, and the rest of the key."""
     match = _POSITION.fullmatch(key)
     return (LogPosition(int(match[1]), int(match[2])), match[3]) if match else (None, "")
 

@@ -59,7 +59,10 @@ class Primaries:
             refs.append(SliceRef(index, entry.chain_versions[index]))
 
     async def reserve(self) -> None:
-        """Have the primaries of a large table reserve buffers, for as long as they make progress."""
+        """Ask a large table's primaries to allocate the buffers that updates need during a checkpoint.
+
+        The requests are repeated for as long as the primaries make progress.
+        """
 
         async def reserve(primary: Member) -> None:
             message, left = ReserveBuffers(self._name), self.entry.slices + 1
@@ -92,7 +95,7 @@ class Primaries:
         return _in_order(await gather_or_cancel(itertools.starmap(pin, self._slices.items())))
 
     async def write(self, message: WriteSlices) -> list[SliceFile]:
-        """Have the pinned slices written, and return their files."""
+        """Ask the primaries to write their pinned slices to the storage, and return the files."""
 
         async def write(primary: Member, refs: list[SliceRef]) -> dict[int, SliceFile]:
             while True:  # the primary bounds the wait: it fails if its storage makes no progress
@@ -105,7 +108,11 @@ class Primaries:
         return _in_order(await gather_or_cancel(itertools.starmap(write, self._slices.items())))
 
     async def end(self, checkpoint: str, saved_for: PeerId | None = None) -> None:
-        """Unpin the slices; after a last checkpoint, tell all replicas that they may exit."""
+        """Tell the primaries that the checkpoint is over, so that they unpin their slices.
+
+        If this was the final checkpoint before the peer ``saved_for`` shuts down, all replicas are told
+        that the table is saved, so that they may exit.
+        """
         last = LastCheckpoint(saved_for, [one.id for one in self._slices]) if saved_for else None
         message = EndCheckpoint(self._name, checkpoint, last)
 
@@ -122,6 +129,6 @@ class Primaries:
 
 
 def _in_order(parts: Iterable[Mapping[int, T]]) -> list[T]:
-    """Merge values by slice index into one list."""
+    """Merge mappings from slice index to value into one list of values, ordered by slice index."""
     merged = {index: value for part in parts for index, value in part.items()}
     return [merged[index] for index in sorted(merged)]

@@ -1,4 +1,4 @@
-"""The leader's part in durability: decides when tables are restored, and drops their checkpoints.
+"""Runs on the leader to restore durable tables, and to delete the checkpoints of dropped tables.
 
 It reaches the storage only through shards, so workers and spare peers need no access to it.
 """
@@ -205,7 +205,8 @@ class Restorer:
     async def _is_gone(self, member: Member, absent_for: float) -> bool:
         """Return True if an unregistered peer has exited, or has been silent for too long.
 
-        One that is merely frozen or cut off may come back with pushes that no checkpoint has.
+        A silent peer is given time because it may only be frozen or cut off, and may come back with
+        pushes that are in no checkpoint.
         """
         successor = self.coordinator.members.current.get(member.name)
         if successor is not None and successor.id != member.id:
@@ -219,7 +220,7 @@ class Restorer:
         return (remote.name, remote.incarnation) != member.id
 
     def _say(self, problems: list[str]) -> None:
-        """Log the problems that are new."""
+        """Log a warning for each problem that the previous call did not report."""
         for problem in problems:
             if problem not in self._said:
                 log.warning("%s", problem)

@@ -20,7 +20,7 @@ _NAME = re.compile(r"([0-9]{1,10})-([0-9]{1,10})-([0-9]{1,18})-(.+)")
 
 
 class CheckpointId(NamedTuple):
-    """Identifies one try to checkpoint a run. Its string form names the folder of the slices."""
+    """Identifies one attempt to checkpoint a run. Its string form names the folder of the slices."""
 
     tenure: int
     attempt: int
@@ -38,7 +38,7 @@ class CheckpointId(NamedTuple):
 
 
 class RunSlices(SliceFiles):
-    """The stored slices of the run named ``run``."""
+    """The slice files that the checkpoints of the run named ``run`` keep in ``cluster.storage``."""
 
     def __init__(self, storage: Directory, run: str) -> None:
         super().__init__(storage, f"{ROOT}/{run}")

@@ -1,4 +1,4 @@
-"""Everything that a shard does with ``cluster.storage``, as one component of its peer."""
+"""The service with which a shard writes checkpoints to ``cluster.storage`` and loads them again."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class DurableTables:
         return [*restores, *self._checkpointer.problems()]
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Run the background tasks that take, write and load checkpoints, until canceled."""
         try:
             async with asyncio.TaskGroup() as group:
                 for part in (self._writer, self._loader, self._checkpointer):

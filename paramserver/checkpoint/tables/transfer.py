@@ -78,7 +78,10 @@ async def write_snapshot(
 
 
 async def _batches(rows: RowSnapshot) -> AsyncGenerator[tuple[int, list[RowBlock]]]:
-    """Yield the store and the blocks of each part."""
+    """Split a snapshot's rows into parts of about `PART_BYTES`, each of which becomes one file.
+
+    Yields the index of each part's row store, and the part's blocks of rows.
+    """
     for store in range(len(rows.sizes)):
         blocks: list[RowBlock] = []
         async with aclosing(read_pinned(rows, store)) as chunks:

@@ -1,4 +1,4 @@
-"""A primary's part in a checkpoint: it pins its slices, and writes them to the storage."""
+"""Pins a primary's slices for a checkpoint, and writes them to the storage."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class SliceWriter:
         return name in self._pauses and self._pauses[name].saved is not None
 
     async def run(self) -> None:
-        """End the checkpoints whose checkpointer is gone, until cancelled."""
+        """Clean up checkpoints whose initiator has stopped sending requests, until canceled."""
         now = asyncio.get_running_loop().time
         try:
             while True:
@@ -126,7 +126,7 @@ class SliceWriter:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _free_reserves(self, before: float) -> None:
-        """Free the buffers that were reserved before a time, for a checkpoint that never began."""
+        """Free the buffers reserved before the time ``before`` for checkpoints that never began."""
         for table, reserved_at in [*self._reserved_at.items()]:
             if reserved_at < before and table.name not in self._sessions:
                 self._free_reserve(table)
@@ -181,7 +181,10 @@ class SliceWriter:
     async def _pin_run(
         self, request: Request[PinSlices], table: ShardTable, log: SliceFiles
     ) -> Response:
-        """Pin a run's slices at the target, and wait a while for them to reach it."""
+        """Handle `PinSlices` for a run: pin each slice once it has had ``target`` updates.
+
+        The reply is sent when all slices are pinned, or when the long poll times out.
+        """
         message, published = request.message, self.applier.published
         slices = self.store.find(table, message.slices)
         session = self._sessions.get(table.name)
@@ -200,7 +203,10 @@ class SliceWriter:
         return Response(PinSlicesReply(updates))
 
     async def _begin(self, checkpoint: str, work: PinWork, log: SliceFiles) -> None:
-        """Start a table's session, in place of an earlier one."""
+        """Record a new checkpoint of a table as in progress, and pin the table's slices for it.
+
+        Any earlier checkpoint of the table that is still in progress is ended first.
+        """
         self._end(name := work.table.name)
         self._sessions[name] = _Session(checkpoint, work, log, asyncio.get_running_loop().time())
         await self.applier.submit(work)
@@ -247,7 +253,10 @@ class SliceWriter:
         return Response(Acknowledged())
 
     def _session(self, name: str, checkpoint: str) -> _Session:
-        """Return a checkpoint's session, and note that its checkpointer is alive."""
+        """Return the state of a checkpoint in progress, and postpone its expiry.
+
+        Raises `NotReady` if the checkpoint is no longer in progress.
+        """
         session = self._sessions.get(name)
         if session is None or session.checkpoint != checkpoint:
             raise NotReady(f"checkpoint {checkpoint} of table {name!r} was canceled: retry")

@@ -321,7 +321,7 @@ class Connection(FrameStream):
             self.send_progress(Progress(size, upload=True), header.request)
 
     def _wake(self) -> None:
-        """Retry acquiring memory for the stalled body in the next event loop iteration."""
+        """Schedule another attempt to get a buffer for the request body that is waiting for memory."""
         self._loop.call_soon(self._process_frames)
 
     def _receive(self, frame: Frame) -> None:
@@ -378,7 +378,7 @@ class Connection(FrameStream):
         self._send(reply.message, _REPLY, number, reply.body, on_sent=reply.on_sent)
 
     def send_progress(self, progress: Progress, number: int) -> None:
-        """Report progress to request ``number``."""
+        """Tell the sender of request ``number`` about progress, which extends its timeout."""
         self._send(progress, _REPLY | _INTERIM, number)
 
     def _on_handler_done(self) -> None:
@@ -495,7 +495,10 @@ class Connection(FrameStream):
 
 
 def _decode_transport_message(frame: Frame) -> object:
-    """Decode a transport-level message; no other kind is valid outside a request."""
+    """Decode a frame that belongs to no request, such as a ping or a handshake message.
+
+    Raises `BadMessage` if the frame holds anything but a transport-level message.
+    """
     if frame.header.kind >= TRANSPORT_KINDS:
         raise BadMessage(f"unexpected message kind {frame.header.kind} outside a request")
     return decode(frame.header.kind, frame.meta)

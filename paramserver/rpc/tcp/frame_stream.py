@@ -102,7 +102,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     @abc.abstractmethod
     def _choose_sink(self, header: Header) -> BodySink | None:
-        """Return the sink for a frame's body, or None if no memory is available now."""
+        """Return the buffers to receive a frame's body into, or None if no memory is available now."""
 
     @abc.abstractmethod
     def _receive(self, frame: Frame) -> None:
@@ -321,7 +321,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._process_frames()
 
     def _leave_idle(self) -> None:
-        """Return to the normal check interval because there is traffic again."""
+        """Resume liveness checks at their normal interval, because the connection is no longer idle."""
         self._idle = False
         self._call_later(self._interval, self._tick)
 

@@ -123,7 +123,7 @@ class PendingRequests:
         self._pending.pop(number, None)
 
     def choose_sink(self, header: Header, remote: str) -> BodySink:
-        """Return the sink for a reply's body; ``remote`` names the peer in errors.
+        """Return the buffers to receive a reply's body into; ``remote`` names the peer in errors.
 
         Raises:
             BadMessage: The body's length differs from that of the requester's buffers.

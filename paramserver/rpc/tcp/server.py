@@ -142,7 +142,11 @@ class Server:
         return connection
 
     def _shed_connection(self, new_connection: Connection) -> None:
-        """Reject the oldest unauthenticated connection, or else ``new_connection``."""
+        """Reject one connection, because the server has reached its connection limit.
+
+        The oldest connection that has not completed its handshake is rejected. If there is none,
+        ``new_connection`` is rejected.
+        """
         unauthenticated = (
             connection for connection in self._connections if not connection.opened.done()
         )

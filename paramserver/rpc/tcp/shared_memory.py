@@ -137,7 +137,11 @@ class SharedBody(RequestBody):
         self.release()
 
     def retain_floats(self) -> Floats | None:
-        """Return the body as a float32 array, or None if it would occupy too much of the segment."""
+        """Return the body as a float32 array that stays valid after the request has ended.
+
+        Returns None if the body exceeds `MAX_RETAINED_SIZE`, because keeping it would block too much of
+        the shared memory segment.
+        """
         if len(self.view) > MAX_RETAINED_SIZE:
             return None
         return np.asarray(_ArrayOwner(self))

@@ -82,10 +82,10 @@ def unpack(data: bytes | memoryview, *, max_size: int = MAX_MESSAGE_SIZE) -> Any
 
 
 def _check_lengths(data: bytes | memoryview, size: int) -> None:
-    """Check the declared lengths against the input's size, without creating objects.
+    """Check that no list, map or string in msgpack ``data`` claims to be longer than the input.
 
-    msgpack allocates a list when it reads its length. A thousand nested lists with inflated lengths
-    would allocate gigabytes before the truncation is noticed.
+    The check creates no objects. msgpack allocates a list when it reads its length. A thousand nested
+    lists with inflated lengths would allocate gigabytes before the truncation is noticed.
     """
     # The unpacker derives its limits on all other lengths from max_buffer_size.
     walker = msgpack.Unpacker(max_buffer_size=size, read_size=size, max_ext_len=0)

@@ -60,7 +60,11 @@ def channel_binding(server_certificate: bytes, *, unix: bool) -> bytes:
 def _derive(
     secret: bytes, binding: bytes, purpose: str, client: Hello, server: Identity, nonce: bytes
 ) -> bytes:
-    """Derive a proof from the secret and the handshake; ``purpose`` separates the directions."""
+    """Return an HMAC of the handshake messages, which proves knowledge of the cluster secret.
+
+    ``purpose`` differs between the client and the server, so that neither's proof can be replayed as
+    the other's.
+    """
     transcript = pack(
         [
             purpose,
@@ -93,7 +97,7 @@ class _Handshake:
 
 
 class ClientHandshake(_Handshake):
-    """The client's state machine."""
+    """The client's side of the connection handshake, as a state machine."""
 
     _challenged = False
 
@@ -133,7 +137,7 @@ class ClientHandshake(_Handshake):
 
 
 class ServerHandshake(_Handshake):
-    """The server's state machine."""
+    """The server's side of the connection handshake, as a state machine."""
 
     _hello: Hello | None = None
 
@@ -175,7 +179,10 @@ def _negotiate_idle_timeout(mine: float, theirs: float) -> float:
 
 
 def _check_greeting(greeting: Hello | Challenge) -> None:
-    """Reject names that would garble a log, and nonces of the wrong size."""
+    """Validate the first handshake message of the remote end.
+
+    Raises `BadMessage` if a name is too long or unprintable, or if the nonce has the wrong size.
+    """
     for name in (greeting.cluster, greeting.name, greeting.role):
         if len(name) > MAX_NAME or not name.isprintable():
             raise BadMessage(

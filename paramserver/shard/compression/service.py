@@ -74,7 +74,10 @@ def after_decoding(
 
 
 def spare_copies(store: SliceStore) -> float:
-    """Return how many more copies of each compressed slice fit in ``cluster.shard_memory``."""
+    """Return how many extra copies of each compressed slice the shard can afford to keep.
+
+    The copies may take `SPARE_FRACTION` of the unused part of ``cluster.shard_memory``.
+    """
     compressed = [table for table in store.tables.values() if table.codec is not None]
     size = sum([len(table.slices) * table.bounds[1] * ITEMSIZE for table in compressed])
     return SPARE_FRACTION * max(store.memory.limit - store.memory.used, 0) / max(size, 1)
@@ -89,9 +92,10 @@ def pull_reply(
     uncommitted: bool,
     spare: float,
 ) -> HandlerResult:
-    """Build the reply to a compressed pull, which updates the worker's shadow of each slice.
+    """Build the reply to a compressed pull.
 
-    See `SliceShadows.pull` for the contents of the reply.
+    The reply updates the worker's approximate copy, or *shadow*, of each slice's weights. See
+    `SliceShadows.pull` for the contents of the reply.
     """
     shadows = [slice_.shadows for slice_ in slices if slice_.shadows is not None]
     if len(shadows) != len(message.shadows):

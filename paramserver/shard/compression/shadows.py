@@ -48,7 +48,7 @@ class Shadow:
 
 
 class SliceShadows:
-    """The shadows that workers hold of one slice, as the slice's primary tracks them.
+    """A primary's record of the approximate weights (shadows) that workers hold of one slice.
 
     Only `release` is thread-safe. All other methods must be called from the same thread.
     """

@@ -168,9 +168,11 @@ class ErrorFeedback:
 
     @contextmanager
     def withholding(self, ranges: Iterable[tuple[int, int]]) -> Iterator[None]:
-        """Within this context, `encode` does not add the residual of the given element ranges.
+        """Keep the residual of the element ``ranges`` out of the gradients encoded in this context.
 
-        The shards may skip the update of these elements, which would lose their residual.
+        The residual is the compression error that `encode` normally adds to the next gradient. The
+        shards may skip the update of these elements, so a residual that was sent for them could be
+        lost.
         """
         kept = [(self._residual[a:b], self._residual[a:b].copy()) for a, b in ranges]
         for residual, _ in kept:

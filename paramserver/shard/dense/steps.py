@@ -125,7 +125,11 @@ def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) ->
 
 
 def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
-    """Return a push's subtrees; raise `BadMessage` unless they are valid, disjoint and in order."""
+    """Return the range of microbatches that each partial sum in a push covers.
+
+    Raises `BadMessage` unless the ranges are subtrees of the step's summation tree, disjoint and in
+    ascending order.
+    """
     spans = [Span(subtree.start, subtree.stop) for subtree in message.subtrees]
     end, count = 0, message.microbatches
     for span in spans:
@@ -145,7 +149,10 @@ def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
 
 
 def _check_parameters(table: ShardTable, message: PushSums) -> None:
-    """Raise `BadMessage` unless a push's weights, unused ranges and groups suit the table."""
+    """Validate a push's microbatch weights, ranges of unused parameters, and parameter groups.
+
+    Raises `BadMessage` if they are out of range for the table, or if the table has no optimizer.
+    """
     size = table.spec.size - table.spec.state
     try:
         if table.spec.combine != "update":
@@ -161,7 +168,7 @@ def _check_parameters(table: ShardTable, message: PushSums) -> None:
 
 
 def _groups_of(table: ShardTable, slice_: Slice, message: PushSums) -> Groups:
-    """Return the part of a push's groups that applies to a slice's trainable weights."""
+    """Return a push's optimizer parameter groups, restricted to one slice's trainable weights."""
     if not message.groups:
         return ()
     start = table.bounds[slice_.index]
@@ -215,7 +222,11 @@ def _missing(
 
 
 def unblocked_slices(table: ShardTable) -> list[Slice]:
-    """Return the slices that were waiting for a commit or a norm, and can now apply their step."""
+    """Return the slices whose BSP step had to wait, and can now be applied.
+
+    A step may wait for an earlier update to be replicated, or for the global gradient norm that
+    clipping needs.
+    """
     if table.spec.optimizer.clip_norm is not None and table.is_whole:
         norms: dict[int, float | None] = {}
         for slice_ in table.blocked.values():

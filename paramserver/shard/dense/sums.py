@@ -42,7 +42,10 @@ class HeldBodies:
 
     @property
     def over_limit(self) -> bool:
-        """True if sums that have to wait must be copied out of their requests."""
+        """True if partial sums keep more than ``limit`` bytes of request bodies in memory.
+
+        Sums that cannot be added yet must then be copied, so that their request bodies can be freed.
+        """
         return self.size > self.limit
 
 
@@ -193,9 +196,10 @@ class StepSums:
         return True
 
     def add(self, new: SubtreeSum, microbatches: int) -> None:
-        """Add the sum of a subtree for which `covers` is False, replacing any sums inside it.
+        """Store the gradient sum of a subtree of microbatches, replacing stored sums of parts of it.
 
-        Two subtrees are either nested or disjoint, so no microbatch is counted twice.
+        `covers` must be False for the subtree. Two subtrees are either nested or disjoint, so no
+        microbatch is counted twice.
         """
         self.microbatches = microbatches
         span = new.span
@@ -242,7 +246,10 @@ class StepSums:
         return bool(self._unplanned)
 
     def leave_requests(self) -> None:
-        """Make the next `plan` copy the sums that are still in request bodies."""
+        """Schedule copies of the sums that point into request bodies, so that the bodies can be freed.
+
+        The next call of `plan` returns the copy operations.
+        """
         for held in [held for held in self._held.values() if held.body is not None]:
             totals = held.examples, held.weight, held.unused, held.norm
             self._hold(SubtreeSum(held.span, *totals, operands=(held,), rows=held.rows))

@@ -70,7 +70,10 @@ class OutgoingBatch(NamedTuple):
     decoded: int = 0
 
     def complete(self, *, acked: bool) -> None:
-        """Record whether the batch was acknowledged, commit what it carried if so, and unpin it."""
+        """Finish sending the batch: record whether the successor acknowledged it, and unpin its data.
+
+        If the batch was acknowledged, a primary also commits the weights that the batch carried.
+        """
         replica = self.local.replica
         (replica.on_ack if acked else replica.on_failure)(self.batch)
         if self.rows is not None and self.rows.pinned is not None:

@@ -203,7 +203,11 @@ class Replicator:
             await self._sender.run()
 
     async def _send_next(self, stream: ReplicationStream) -> bool | None:
-        """Send a stream's next message; see `ReplicationSender` for the result."""
+        """Send the pending slice changes of one replication stream to its successor.
+
+        Returns True if the changes were acknowledged, False if the attempt failed, and None if there
+        was nothing to send.
+        """
         loop, replicated = asyncio.get_running_loop(), self._tables.get(stream.table)
         if replicated is None:
             return None
@@ -260,7 +264,7 @@ class Replicator:
         failures, progressed = replicated.failed_transfers, False
 
         def on_progress(size: int) -> None:
-            """Keep the requests that wait for this commit from timing out."""
+            """Record ``size`` replicated bytes, so that waiting requests do not time out."""
             nonlocal progressed
             if not stream.snapshots and failures[stream.successor] < MAX_FAILED_TRANSFERS:
                 progressed = True
@@ -423,7 +427,11 @@ class Replicator:
         return await await_response(self._store_batches(request, replayed))
 
     async def _replay(self, request: Request[ReplicateSlices]) -> dict[int, list[Floats] | None]:
-        """Compute the results of a message's rounds in an executor, without changing any replica."""
+        """Recompute the DiLoCo rounds in a replication message, and return the results by slice.
+
+        The computation runs in an executor and changes no replica. A result is None if it differs from
+        the primary's result.
+        """
         message, body = request.message, np.frombuffer(request.body, np.float32)
         replays = self._replicated(request).plan_replays(message.batches, body)
         results = await asyncio.get_running_loop().run_in_executor(

@@ -47,7 +47,11 @@ class OutgoingRows:
     nbytes: int
 
     def describe(self, transfer: int = 0, staged: int = 0) -> RowsBatch:
-        """Return the batch's metadata, after ``staged`` pieces were sent ahead under ``transfer``."""
+        """Return the metadata that describes these rows in a replication message.
+
+        ``staged`` is the number of pieces that were already sent in `StageRows` requests, and
+        ``transfer`` is the ID of those requests.
+        """
         pieces = [piece for piece, _ in self.inline]
         return RowsBatch(self.snapshot, self.updates, pieces, transfer, staged)
 
@@ -109,7 +113,7 @@ class IncomingRows:
         self._logs: list[list[RowBlock]] = []
 
     def add(self, piece: RowPiece, block: RowBlock) -> None:
-        """Store a piece that has arrived, or raise `OutOfMemory`."""
+        """Store one block of rows received from the predecessor, or raise `OutOfMemory`."""
         if piece.update == SNAPSHOT_ROWS:
             self._snapshot = self._snapshot or RowPartition(self._spec, self._memory)
             self._snapshot.tentative = True

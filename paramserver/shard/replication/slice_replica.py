@@ -129,9 +129,9 @@ class SliceReplica:
         self.primary, self.backup = None, BackupState()
 
     def count_rows(self) -> None:
-        """Update whether a backup's rows count when the shard decides if it has room for new rows.
+        """Mark a backup's rows as tentative if, and only if, the replica is still joining its chain.
 
-        They count unless this replica is still joining its chain; see `RowMemory.has_room`.
+        Tentative rows are ignored when the shard checks its memory limit; see `RowMemory.has_room`.
         """
         if self.backup.rows is not None:
             self.backup.rows.tentative = self.replica.position.role is ReplicaRole.JOINING

@@ -40,7 +40,7 @@ def require_rounds(table: ShardTable) -> None:
 
 
 def overtaken(slices: Sequence[Slice], rules: RoundRules) -> list[Slice]:
-    """Return the slices whose open round belongs to an earlier synchronization than a new push.
+    """Return the slices whose open DiLoCo round is older than the round that a new push is for.
 
     These rounds must close before the push is added. If the push joined such a round, the workers
     would stay one round apart from then on, and would wait for each other in every round.

@@ -43,7 +43,7 @@ class CountRowsReply:
 
 @message(84)
 class CountRows(RequestMessage[CountRowsReply]):
-    """Count the pinned rows from key ``start`` on.
+    """Ask a shard to count the rows of a pinned snapshot, from key ``start`` on.
 
     The shard may stop before the last row, to keep the request short; see `CountRowsReply`.
     """
@@ -59,7 +59,10 @@ class PinnedRowsReply:
 
 @message(86)
 class ReadRows(RequestMessage[PinnedRowsReply]):
-    """Read the first ``columns`` of exactly ``rows`` pinned rows, from key ``start`` on."""
+    """Ask a shard for exactly ``rows`` rows of a pinned snapshot, from key ``start`` on.
+
+    The reply contains only the first ``columns`` columns of each row.
+    """
 
     pinned: PinnedStore
     start: Key
@@ -69,7 +72,7 @@ class ReadRows(RequestMessage[PinnedRowsReply]):
 
 @message(88)
 class KeepPinned(RequestMessage[PinnedRowsReply]):
-    """Keep a snapshot's rows pinned for a few more timeouts, or unpin them if ``release`` is True.
+    """Ask a shard to keep a snapshot's rows pinned longer, or to unpin them if ``release`` is True.
 
     The request has no effect if the snapshot does not exist.
     """

@@ -28,7 +28,10 @@ def new_records(spec: RowsSpec, keys: Keys) -> Floats:
 
 
 def warm_records(spec: RowsSpec, block: RowBlock) -> Floats:
-    """Return the initial records, float32 [n, width], of rows that start from a block's weights."""
+    """Return the records, float32 [n, width], of rows that are warm-started from a saved model.
+
+    Each record consists of a row's weights from ``block``, followed by fresh optimizer state.
+    """
     records, dim, optimizer = new_records(spec, block.keys), spec.dim, spec.optimizer
     records[:, :dim] = weights = block.values
     if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, 0, 0)):

@@ -60,7 +60,7 @@ def stamp(records: Floats, n: int) -> None:
 
 
 def ages(records: Floats, n: int) -> Slots:
-    """Return the number of updates since each record was stamped, given the current count ``n``."""
+    """Return how many updates ago each record was last written, as of update count ``n``."""
     return (n - records.view(np.uint32)[:, -1].astype(np.intp)) & STAMP_MASK
 
 
@@ -111,7 +111,7 @@ class RowMemory:
         return self.dense + held + size <= self.limit * (1 + margin)
 
     def require_room(self, table: str, size: int, *, margin: float = 0.0) -> None:
-        """Raise `ShardFull` unless the shard `has_room`."""
+        """Raise `ShardFull` if ``size`` more bytes of rows would exceed the shard's memory limit."""
         if not self.has_room(size, margin=margin):
             raise ShardFull(
                 f"{self.shard} has no room for new rows of table {table!r}: it holds "
@@ -164,7 +164,7 @@ class RowPartition:
 
     @property
     def widths(self) -> list[int]:
-        """The columns of each store."""
+        """The number of float32 values per record in each of the slice's row stores."""
         return [store.width for store in self.stores]
 
     @property

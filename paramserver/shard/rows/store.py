@@ -40,7 +40,7 @@ The cache helps because a push often has the same keys as the pull before it.
 
 
 def is_absent(records: Floats) -> Mask:
-    """Return a mask of the records, float32 [n, width], that mean "no row"."""
+    """Return a mask of the ``records``, float32 [n, width], that mark a missing or deleted row."""
     return np.isnan(records[:, 0])
 
 
@@ -211,7 +211,10 @@ class RowStore:
         return slots
 
     def sweep(self, count: int, is_expired: Callable[[Floats], Mask]) -> None:
-        """Examine the next ``count`` slots, in a cycle, and delete the rows that have expired."""
+        """Delete the expired rows among the next ``count`` slots.
+
+        Each call continues where the previous call stopped, and wraps around after the last slot.
+        """
         start = self._sweep_at if self._sweep_at < self._end else 1
         self._sweep_at = min(start + count, self._end)
         records = self._records.array[start : self._sweep_at]

@@ -97,7 +97,7 @@ def missing_bytes(partition: RowPartition, rows: Rows) -> int:
 
 
 class RowGradients(NamedTuple):
-    """The gradients of one slice's rows, and their multiplier."""
+    """The gradients for the rows of one slice, and the factor ``scale`` to multiply them by."""
 
     partition: RowPartition
     rows: Rows
@@ -105,7 +105,7 @@ class RowGradients(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """The new records for one store, their keys' slots, and the records that they replace."""
+    """A planned write to a row store: the new records, their slots, and the records they replace."""
 
     after: RowBlock
     slots: Slots

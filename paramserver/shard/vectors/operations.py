@@ -102,7 +102,11 @@ class ComputeWork(Work):
         return Job(ops)
 
     def _lookup(self, slice_: Slice, created: dict[int, Floats], number: int) -> Floats:
-        """Return a slice's range of a vector or of the weights, including vectors created just now."""
+        """Return the part of the solver vector with ID ``number`` that lies in one slice.
+
+        The ID may also name the weights, the gradient, or a vector in ``created``, which holds the
+        vectors that the current request has defined.
+        """
         if number in created:
             return created[number]
         if number == GRADIENT:
@@ -110,7 +114,11 @@ class ComputeWork(Work):
         return slice_.weights.array if number == WEIGHTS else slice_.vectors[number]
 
     def _require_gradient(self, slice_: Slice) -> None:
-        """Raise `NotReady` if the slice's step is still open, `Rejected` if the table has no solver."""
+        """Check that a solver can read the slice's summed gradient of the current BSP step.
+
+        Raises `Rejected` if the table is not optimized by a solver, because only such tables store
+        their gradient. Raises `NotReady` if the step's gradient is not complete yet.
+        """
         if self.table.spec.combine != "solver":
             raise Rejected(f"table {self.table.name!r} stores no gradient: it has no solver")
         if slice_.vectors.closed_steps <= slice_.step:

@@ -27,7 +27,10 @@ other slices. ``RESERVED_ARRAYS`` is the number of arrays set aside for the weig
 
 
 class Vector(NamedTuple):
-    """One slice's range of a solver vector, and the revision that created it."""
+    """The part of a solver vector that lies in one slice.
+
+    ``revision`` is the revision of the slice's `Vectors` at which the vector was created.
+    """
 
     array: Floats
     revision: int
@@ -59,7 +62,7 @@ class Vectors:
         return number in self._vectors
 
     def __getitem__(self, number: int) -> Floats:
-        """Return this slice's range of a vector.
+        """Return the part of the vector with ID ``number`` that lies in this slice.
 
         Raises:
             Rejected: The vector does not exist.

@@ -156,7 +156,11 @@ class RunLock:
         self._closed.set()
 
     def release(self) -> None:
-        """Give up the lock, and delete the index of an empty run. Raises like `update`."""
+        """Release the lock on the run in the object store.
+
+        If the run has no checkpoints or files, its index is deleted. Raises the same errors as
+        `update`.
+        """
         self.close()
         self.update(locked=not (self.index.checkpoints or self.index.files))
         if self.index.locked:  # nobody else can have taken it since

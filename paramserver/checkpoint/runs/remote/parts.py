@@ -39,7 +39,7 @@ OnProgress = Callable[[int], None]
 
 
 class PartEntry(FrozenModel):
-    """The size and the hash of a part, which starts where the previous one ends."""
+    """The size and the hash of one of the consecutive parts in which a file is uploaded."""
 
     bytes: PositiveInt
     blake3: str
@@ -56,7 +56,7 @@ def local_name(folder: str) -> str:
 
 
 def run_url(url: ObjectUrl) -> ObjectUrl:
-    """Return the prefix of a run, given that or the URL of one of its checkpoints."""
+    """Return the URL of a run, given either that URL or the URL of one of the run's checkpoints."""
     is_checkpoint = url.parent.name == CHECKPOINTS_DIR and re.search(r"\.[0-9a-f]{16}$", url.name)
     return url.parent.parent if is_checkpoint else url
 
@@ -185,9 +185,10 @@ def _part_key(url: ObjectUrl, name: str, offset: int) -> str:
 
 
 def _in_parallel(function: Callable[[T], None], items: Iterable[T], threads: int) -> None:
-    """Call ``function`` for each item until one fails.
+    """Call ``function`` for each item on several threads, and stop once a call fails.
 
-    An executor's threads would keep the process alive for as long as a request stalls.
+    This does not use an executor, whose threads would keep the process from exiting while a request is
+    stalled.
     """
     remaining, errors = iter(list(items)), list[BaseException]()
 

@@ -93,7 +93,11 @@ class Uploader:
         self._reached: dict[str, int] = {}
 
     def start(self, stored: Sequence[Path] = ()) -> None:
-        """Start uploading; ``stored`` are files and a checkpoint that the store already has."""
+        """Start the upload thread.
+
+        ``stored`` lists the local files and the checkpoint directory that the object store already has,
+        so that they are not uploaded again.
+        """
         for path in stored:
             if path.is_dir():
                 self._committed = path.name

@@ -33,7 +33,11 @@ class Issued(NamedTuple):
 
 
 def issue(secret: bytes) -> Issued:
-    """Return a certificate for a new random key, signed by the authority of ``secret``."""
+    """Generate a private key and a TLS certificate for one member of the cluster.
+
+    The certificate is signed by a certificate authority whose key is derived from the cluster's
+    ``secret``.
+    """
     seed = hmac.digest(secret, b"paramserver certificate authority", "sha256")
     authority, key = Ed25519PrivateKey.from_private_bytes(seed), Ed25519PrivateKey.generate()
 
