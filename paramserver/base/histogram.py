@@ -50,5 +50,8 @@ class Histogram:
         return self.sum / self.total if self.total else 0.0
 
     def dump(self) -> dict[str, int]:
-        """Return ``counts`` in ascending order and with string keys, for JSON."""
+        """Return the number of observations of each value, in ascending order of value.
+
+        The keys are strings, as JSON requires.
+        """
         return {str(value): n for value, n in sorted(self.counts.items())}

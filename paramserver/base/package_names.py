@@ -41,7 +41,10 @@ def check_nodes_package() -> None:
 
 
 def foreign_owner(file: Path) -> str | None:
-    """Return the name and version of another distribution that installed a module file, if any."""
+    """Return the name and version of the Python distribution that installed ``file``.
+
+    The result is None if that distribution is paramserver itself, or if there is none.
+    """
     site = file.parent.parent if file.name == "__init__.py" else file.parent
     entry = f"\n{file.relative_to(site).as_posix()},"
     for installed in distributions(path=[str(site)]):

@@ -55,7 +55,10 @@ class Position(NamedTuple):
 
     @property
     def awaits_handoff(self) -> bool:
-        """True for a backup whose state the new primary's snapshot must replace."""
+        """True if this replica is a backup during a handoff, which is a planned change of primary.
+
+        Such a backup waits for a snapshot from the new primary to replace its state.
+        """
         return self.handoff and self.role is ReplicaRole.BACKUP
 
 
@@ -225,7 +228,10 @@ class Replica(Generic[C]):
         return new
 
     def _load_snapshot(self, last_index: int) -> None:
-        """Replace the log. The successor, if any, then needs a snapshot too."""
+        """Restart the log at ``last_index``, because this replica has received a snapshot.
+
+        The successor, if there is one, then needs a snapshot too.
+        """
         if self._diverged:
             self._diverged = False
             self._set_position(self.position)
@@ -250,7 +256,7 @@ class Replica(Generic[C]):
 
     @property
     def has_batch(self) -> bool:
-        """True if something is pending for the successor, and no batch is in flight."""
+        """True if changes, a snapshot or a heartbeat are due to be sent, and no batch is in flight."""
         if self.position.successor is None or self._in_flight is not None or self._diverged:
             return False
         return self._match_index != self.last_index or self._requested_seq > self._acked_seq
@@ -302,7 +308,10 @@ class Replica(Generic[C]):
 
     @property
     def is_catching_up_successor(self) -> bool:
-        """True if the leader waits for this replica to report that its successor has caught up."""
+        """True if the successor is catching up, because it is joining or a handoff is under way.
+
+        The leader waits for this replica to report that the successor has caught up.
+        """
         position = self.position
         return position.successor_joining or (
             position.handoff and position.role is ReplicaRole.PRIMARY

@@ -173,7 +173,7 @@ class FailureDetector:
             self.changes.notify()
 
     def wake(self) -> None:
-        """Schedule a check because the membership or the leader may have changed."""
+        """Make the detector check the peers soon, as the members or the leader may have changed."""
         self._dirty = True
         self._changes.notify()
 
@@ -215,7 +215,10 @@ class FailureDetector:
         return {member.id: member.address for member in members}
 
     def _targets(self) -> dict[PeerId, str]:
-        """Return the addresses to monitor: all other members on the leader, otherwise the leader."""
+        """Return the addresses of the peers that this peer monitors.
+
+        The leader monitors all other members. Every other peer monitors only the leader.
+        """
         peers = self._members() if self.coordinator.election.leads else self._leader()
         peers.pop(self.me, None)
         return peers
@@ -347,7 +350,7 @@ class FailureDetector:
         await closed.wait()
 
     async def _step_down(self) -> None:
-        """Step down if another candidate exists; a failed attempt is retried on the next check."""
+        """Step down as leader if another candidate exists. A failure is retried on the next check."""
         try:
             if await self.coordinator.election.step_down():
                 log.warning("stepping down as leader: most peers are not responding to this peer")

@@ -105,10 +105,10 @@ class Chain(NamedTuple):
         return self.joining is not None or self.handoff
 
     def toward_target(self) -> Chain:
-        """Return the chain at the next stage of its move. All members must have caught up.
+        """Return the chain after the next stage of rebalancing it to the members in ``target``.
 
-        If the move changes the primary, the replaced member stays in the chain until the handoff to the
-        new primary is complete.
+        All members must have caught up. If the primary changes, the replaced member stays in the chain
+        until the handoff to the new primary is complete.
         """
         if not self.target:
             return self
@@ -160,7 +160,7 @@ class TableStorage(FrozenModel):
     restoring: str | None = None
 
     def age(self, now: float) -> float:
-        """Return the seconds from ``checkpointed`` to the Unix time ``now``."""
+        """Return the age in seconds of the table's newest checkpoint at the Unix time ``now``."""
         return max(now - self.checkpointed, 0.0)
 
 
@@ -256,11 +256,14 @@ class RunEntry(FrozenModel):
 
     @property
     def waits_for(self) -> str | None:
-        """The reason why the leader gives this run no worker, or None if it withholds none."""
+        """The reason why the leader gives this run no workers, or None if the run may have workers."""
         return PAUSED if self.paused else STARVED if self.starved else None
 
     def supersedes(self, spec: RunSpec) -> bool:
-        """Return True if ``spec`` is from before this attempt, or from an earlier driver of it."""
+        """Return True if ``spec`` is outdated, compared with this entry of the run.
+
+        That is the case if it belongs to an earlier attempt, or to an earlier driver of this attempt.
+        """
         return (spec.attempt, spec.tenure) < (self.attempt, self.tenure)
 
 
@@ -430,7 +433,10 @@ class ClusterMap(FrozenModel):
         return self.revised(members=tuple(members), tables=self.tables | {name: entry})._validated()
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
-        """Return the next map, with a run's table and a scheduler on the first slice's chain."""
+        """Return the next revision of the map, with a new run and its table placed on ``shards``.
+
+        The run's scheduler is placed on the same chain as the table's first slice.
+        """
         cluster_map = self.with_table(
             spec.table_name, spec.table, shards, spec.attempt, replicas=replicas
         )
@@ -449,12 +455,12 @@ class ClusterMap(FrozenModel):
         )
 
     def without_table(self, table: str) -> ClusterMap:
-        """Return the next map, without ``table``."""
+        """Return the next revision of the map, from which ``table`` is removed."""
         tables = {name: entry for name, entry in self.tables.items() if name != table}
         return self.revised(tables=tables)
 
     def without_run(self, run: str) -> ClusterMap:
-        """Return the next map, without an active run and its tables."""
+        """Return the next revision of the map, from which an active run and its tables are removed."""
         runs = {name: entry for name, entry in self.runs.items() if name != run}
         tables = {name: e for name, e in self.tables.items() if name not in self.runs[run].tables}
         return self.revised(tables=tables, runs=runs)
@@ -490,7 +496,10 @@ class ClusterMap(FrozenModel):
         return Chain(members, joining, block.chain_version, block.slices, replicas, owner, *move)
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
-        """Return the next map, with ``change`` applied to every chain; ``self`` if none changes."""
+        """Return the next revision of the map, with the function ``change`` applied to every chain.
+
+        If no chain changes, this map itself is returned.
+        """
         before = self.chains
         after = [
             old if (new := change(old)) == old else new._replace(chain_version=self.revision + 1)
@@ -499,7 +508,7 @@ class ClusterMap(FrozenModel):
         return self._with_all_chains(after) if after != before else self
 
     def with_table_chains(self, table: str, chains: Sequence[Chain]) -> ClusterMap:
-        """Return the next map, with the chains of one table replaced.
+        """Return the next revision of the map, with the chains of one table replaced.
 
         The caller must give each changed chain the next map's revision as its chain version.
         """
@@ -565,7 +574,11 @@ class ClusterMap(FrozenModel):
 
 
 def _is_valid_move(block: Block) -> bool:
-    """Return True if a block's move, if any, is under way and involves only the block's replicas."""
+    """Return True if a block's fields for rebalancing are consistent, which validates a map.
+
+    A block with a target chain must have a joining replica or a handoff in progress, and the target may
+    name only the block's replicas. A handoff needs at least two members.
+    """
     if block.handoff and len(block.chain) < 2:
         return False
     return not block.target or (

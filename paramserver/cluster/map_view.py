@@ -229,7 +229,7 @@ class RemoteMap:
             await asyncio.sleep(MIN_RETRY_DELAY)
 
     async def _fetch_newer(self, address: str) -> None:
-        """Long-poll one peer for a newer map, and disconnect from members that it removes.
+        """Long-poll one peer for a newer map, and disconnect from the peers that the new map drops.
 
         Raises:
             NotReady: The peer has no newer map.

@@ -238,9 +238,10 @@ class DrainStatus:
 
 @message(136)
 class DrainPeer(RequestMessage[DrainStatus]):
-    """Ask the receiving peer, which must be this incarnation, to give up its slices and its work.
+    """Ask a peer to give up its slices and its work, so that it can leave the cluster.
 
-    Idempotent: the sender repeats it to follow the progress.
+    ``name`` and ``incarnation`` must be those of the receiving peer. The request is idempotent, and the
+    sender repeats it to follow the progress.
     """
 
     name: str

@@ -97,7 +97,7 @@ class ReplicationSender(Generic[S]):
         self._wake = asyncio.Event()
 
     def wake(self, stream: S) -> None:
-        """Schedule a stream that may have something to send."""
+        """Tell the send loop that ``stream`` may have new changes to send to its successor."""
         self._pending[stream] = None
         self._wake.set()
 
@@ -107,7 +107,7 @@ class ReplicationSender(Generic[S]):
             task.cancel()
 
     async def run(self) -> None:
-        """Run one task per scheduled stream, until cancelled."""
+        """Send the changes of each stream passed to `wake`, in one task per stream, until cancelled."""
         async with asyncio.TaskGroup() as group:
             while await self._wake.wait():
                 self._wake.clear()

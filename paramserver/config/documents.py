@@ -72,7 +72,10 @@ def to_toml(document: Mapping[str, object]) -> str:
 
 
 def toml_value(value: object) -> str:
-    """Format a JSON value as TOML on one line, as ``--set`` needs it and tomli-w cannot."""
+    """Format a JSON value as a single line of TOML, which is the form that ``--set`` accepts.
+
+    The library tomli-w cannot write this form.
+    """
     if isinstance(value, Mapping):
         pairs = [
             f"{name if BARE_KEY.fullmatch(name) else toml_value(name)} = {toml_value(item)}"

@@ -44,7 +44,7 @@ class ConfigLayers:
         self.errors: list[str] = []
 
     def add_document(self, document: Mapping[str, object], name: str) -> None:
-        """Add the contents of the file ``name`` as the lowest layer."""
+        """Start from the values in the configuration file ``name``, which all later layers override."""
         self.merged = json.loads(json.dumps(document, default=str))
         for key, _ in leaves(self.merged):
             self._sources[key] = Source(name, f"{name}: {dotted(key)}")

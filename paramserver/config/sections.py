@@ -191,7 +191,7 @@ class TlsConfig(Section):
 
     @property
     def enabled(self) -> bool:
-        """True if the files are given."""
+        """True if the user has configured their own TLS certificate files."""
         return self.ca_file is not None
 
 
@@ -375,7 +375,10 @@ class StatusConfig(Section):
     token_file: FilePath | None = None
 
     def with_default_host(self, cluster: ClusterConfig) -> StatusConfig:
-        """Return this section with ``host`` defaulting to ``cluster.host`` if that is loopback."""
+        """Return these settings with the status page on ``cluster.host``, if that is a loopback host.
+
+        A ``host`` that the user has set explicitly is kept.
+        """
         if "host" in self.model_fields_set or not is_loopback(cluster.host):
             return self
         return self.model_copy(update={"host": cluster.host})

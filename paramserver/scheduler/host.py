@@ -98,9 +98,10 @@ class SchedulerHost:
         return [hosted.task for hosted in self._hosted.values()]
 
     def reconcile(self, cluster_map: ClusterMap, group: asyncio.TaskGroup) -> None:
-        """Start, reconfigure or stop this peer's replicas to match a new map; tasks go in `group`.
+        """Start, reconfigure or stop this peer's scheduler replicas to match a new cluster map.
 
-        The map must already be in the view.
+        The tasks of new replicas are created in `group`. The caller must already have stored
+        `cluster_map` in this peer's cached `view`.
         """
         removed = removed_members(self._map, cluster_map)
         for run in self._map.runs.values():
@@ -157,7 +158,7 @@ class SchedulerHost:
                 await self._serve(hosted, replica, failover=failover)
 
     async def _serve(self, hosted: _HostedRun, replica: RunReplica, *, failover: bool) -> None:
-        """Serve a run as its scheduler until cancelled."""
+        """Handle the requests of a run's workers, driver and operators until cancelled."""
         service = SchedulerService(
             replica.replicated,
             self.pool,
@@ -224,7 +225,7 @@ class SchedulerHost:
         return statuses
 
     def is_primary(self, run: str) -> bool:
-        """Return True if the cluster map makes this peer a run's scheduler."""
+        """Return True if the cluster map makes this peer the primary of the scheduler of `run`."""
         scheduler = self.view.map.scheduler(run)
         return scheduler is not None and scheduler.id == self.me
 
@@ -308,7 +309,7 @@ class SchedulerHost:
         return _remote_status(cluster_map, run) if run is not None else None
 
     def last_document(self) -> Mapping[str, object] | None:
-        """Return the final `document` of the run that ended last, if any."""
+        """Return the final status document of the run that ended most recently, or None if none has."""
         return self._last
 
 

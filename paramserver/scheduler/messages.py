@@ -42,7 +42,10 @@ class InitWeights:
 
 
 class AssignedWindow(NamedTuple):
-    """A worker's part of a window: the ranges `[start, stop)` of its microbatches in every step."""
+    """The microbatches that one worker computes in a window of consecutive BSP steps.
+
+    `ranges` has `[start, stop)` ranges of microbatch indices, which apply to every step.
+    """
 
     window: Window
     ranges: list[tuple[int, int]]
@@ -67,7 +70,11 @@ class StepPlan:
 
 @message(126)
 class Calibrate:
-    """BSP task: compute and discard the first microbatch of `window`, and report the speed."""
+    """A BSP task that measures a worker's speed.
+
+    The worker computes the first microbatch of `window`, discards the gradient, and reports how long it
+    took.
+    """
 
     window: Window
 
@@ -119,7 +126,10 @@ class Finished:
 
 
 class AssignedRange(NamedTuple):
-    """Positions `[start, stop)` of an epoch, and the number of their assignment."""
+    """A range of examples that is assigned to a worker: the positions `[start, stop)` of an epoch.
+
+    `assignment` is the number by which the worker's reports refer to the range.
+    """
 
     assignment: int
     epoch: int
@@ -152,10 +162,11 @@ Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
-    """The result of a BSP microbatch.
+    """The metrics that a worker reports for one microbatch of a BSP step.
 
-    `sums` has the metrics, summed over the examples or, if it is given, over `weight`. If the worker
-    sends parameter groups, `learning_rate` is the rate of the first group.
+    `sums` has the sum of each metric. The mean is that sum divided by `weight`, or by `examples` if
+    `weight` is None. If the worker sends parameter groups, `learning_rate` is the rate of the first
+    group.
     """
 
     step: int
@@ -215,10 +226,10 @@ class Speed(NamedTuple):
 
 
 class RangeDone(NamedTuple):
-    """The result of one SSP or ASP push, which advanced an assignment to `position`.
+    """The metrics of one SSP or ASP push, with which a worker has trained up to `position`.
 
-    A script that takes local steps also reports the `weight` that `sums` are summed over, and the
-    `learning_rate` of its last step.
+    A script that takes local steps also reports the `weight` by which `sums` are divided to get means,
+    and the `learning_rate` of its last step.
     """
 
     assignment: int
@@ -230,7 +241,11 @@ class RangeDone(NamedTuple):
 
 
 class RangeEvaluated(NamedTuple):
-    """Result of an evaluation assignment: metrics summed over its examples, or over `weight`."""
+    """The metrics that a worker reports for a range of examples that it has evaluated.
+
+    The mean of a metric is its entry in `sums` divided by `weight`, or by `examples` if `weight` is
+    None.
+    """
 
     assignment: int
     examples: int
@@ -267,7 +282,7 @@ class TimeBreakdown(NamedTuple):
     waiting: Duration = 0.0
 
     def plus(self, other: TimeBreakdown) -> TimeBreakdown:
-        """Return the sum of each part."""
+        """Return the sum of this breakdown and `other`, adding each kind of time separately."""
         return TimeBreakdown(
             self.compute + other.compute, self.network + other.network, self.waiting + other.waiting
         )
@@ -485,7 +500,10 @@ class StepLoss:
 
 @message(123)
 class AwaitStep(RequestMessage[StepLoss]):
-    """Long-poll the loss of `step` until all its microbatches are reported (solver runs)."""
+    """Ask for the loss of `step`, which a solver such as L-BFGS needs to choose the next weights.
+
+    The request is a long poll that completes once all microbatches of the step are reported.
+    """
 
     run: str
     step: int
@@ -523,7 +541,7 @@ class TakeSnapshot(RequestMessage[SnapshotAt]):
 
 @message(111)
 class AwaitSnapshot(RequestMessage[SnapshotAt]):
-    """Long-poll the state that `TakeSnapshot` scheduled for `step`."""
+    """Wait for the snapshot of the run's state at `step`, which `TakeSnapshot` has requested."""
 
     run: str
     step: int

@@ -69,7 +69,10 @@ class Coordinator:
 
     @property
     def quiesced(self) -> bool:
-        """True if all live peers have had time to re-register, so missing members have failed."""
+        """True if this session has been connected long enough for all live peers to re-register.
+
+        Only then does a missing member znode mean that its peer has failed.
+        """
         return self._store.session.quiesced
 
     async def run(self, *, candidate: bool = True) -> None:

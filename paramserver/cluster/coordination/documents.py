@@ -73,11 +73,17 @@ class Document:
 
     @property
     def written(self) -> tuple[int, str]:
-        """Unique ID of the write that produced this value, even across a rebuilt store."""
+        """A unique ID of the write that stored this document's value.
+
+        The ID stays unique even if the store loses its data and is rebuilt.
+        """
         return self.mzxid, self.request
 
     def parse(self, read: Callable[[Any], T]) -> T | InvalidDocument:
-        """Return what ``read`` makes of the value, or the error that says why the value is invalid."""
+        """Parse the document's value with the function ``read``, and return the result.
+
+        If the value is invalid, the `InvalidDocument` error is returned instead of raised.
+        """
         try:
             return self.value if isinstance(self.value, InvalidDocument) else read(self.value)
         except InvalidDocument as error:

@@ -143,7 +143,7 @@ class Election:
         return self._held is not None and self._held[0].valid
 
     def join(self, info: MemberInfo) -> None:
-        """Become a candidate on the next refresh."""
+        """Enter this peer in the leader election. Its candidate znode is created in the background."""
         candidate_data = encode(
             {"name": info.name, "incarnation": info.incarnation, "address": info.address}
         )
@@ -368,13 +368,19 @@ class Election:
             self._set_term(None)
 
     def _end_term(self, node: _Candidate) -> None:
-        """Give up the term of the znode ``node``, and keep a refresh in progress from restoring it."""
+        """Stop leading in the term that the candidate znode ``node`` gave this peer.
+
+        The znode is remembered, so that a concurrent read of the election cannot restore the term.
+        """
         self._ended_stat = node.stat
         self._set_term(None)
         self._watches.invalidate()
 
     def _set_term(self, node: _Candidate | None) -> None:
-        """Take the term that belongs to ``node``, or stop leading if ``node`` is None or outdated."""
+        """Make this peer the leader, in the term that its candidate znode ``node`` defines.
+
+        The peer stops leading instead if ``node`` is None or outdated.
+        """
         session = self._store.session
         if node is not None and (
             session.state is not SessionState.CONNECTED

@@ -29,7 +29,7 @@ class Layout:
         self.health = f"{self.base}/health"
 
     def member(self, name: str) -> str:
-        """Return the path of a member."""
+        """Return the path of the znode that registers the peer ``name`` as a member."""
         return f"{self.members}/{_validate_name(name, 'peer')}"
 
     def config(self, run: str) -> str:
@@ -51,7 +51,7 @@ class ParentNodes:
         self._lock = asyncio.Lock()
 
     def invalidate_cache(self) -> None:
-        """Make the next `ensure` check again, because parent znodes may have been deleted."""
+        """Make the next `ensure` call check the parent znodes again, as they may have been deleted."""
         self._session = None
 
     async def ensure(self) -> None:

@@ -144,7 +144,9 @@ class Records:
         return await self.documents.get(self.layout.map)
 
     async def create_map(self, document: dict[str, object]) -> None:
-        """Write the initial cluster map, unfenced, before other peers can join.
+        """Write the initial cluster map, before other peers can join.
+
+        Unlike later writes of the map, this write does not require this peer to be the leader.
 
         Raises:
             StoreError: See `Documents.compare_and_set`.

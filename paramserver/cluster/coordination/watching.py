@@ -68,10 +68,11 @@ async def with_retries(
 
 
 class WatchSet:
-    """The watches of one cached view, and a flag that marks the view as stale.
+    """The watches on the znodes that a local cache was read from, and whether that cache is stale.
 
     Attributes:
-        peers: The number of peers that the view lists, if any. Every peer polls such a view.
+        peers: The number of peers that the cache lists, if it lists peers. Every peer of the cluster
+            polls the store to refresh such a cache.
     """
 
     def __init__(self, store: CoordinationStore) -> None:

@@ -33,7 +33,9 @@ MAX_IMBALANCE = 2
 
 
 def schedule_runs(view: LeaderView) -> ClusterMap:
-    """Return the map with the next run started, or else with its queue and workers updated.
+    """Return a cluster map in which the next queued run has started, if one can start.
+
+    If none can, the returned map has an updated queue and allocation of workers to runs.
 
     The result is ``view.map`` itself if nothing changes. Every active run must be in ``view.runs`` or
     in ``view.lost_runs``.
@@ -148,7 +150,10 @@ def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int
 
 
 def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
-    """Estimate the memory that a whole table takes on its primaries, beyond `table_bytes`."""
+    """Estimate the extra bytes that a table's primaries need in total, beyond `table_bytes`.
+
+    They hold the state for checkpoints, compression and DiLoCo rounds, if the table uses these.
+    """
     entry = cluster_map.tables[name]
     is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
     size = shadow_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
@@ -189,9 +194,9 @@ def _demand(view: LeaderView, spec: RunSpec) -> Demand:
 
 
 def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
-    """Return the demand of a run whose configuration the coordinator has lost.
+    """Return how many workers a run asks for after the coordinator has lost its configuration.
 
-    The run's limits are unknown, so it asks for exactly the workers that it has.
+    The run's minimum and maximum are unknown, so it asks for exactly the workers that it has.
     """
     candidates, held = ((), ()) if run.paused else _candidates_and_held(view, run)
     return Demand(candidates, len(held), None if run.workers is None else len(held), held)
@@ -259,7 +264,10 @@ def _keeps_minimums(
     before: Mapping[str, tuple[str, ...]],
     after: Mapping[str, tuple[str, ...]],
 ) -> bool:
-    """Return True if a new run has its minimum, and no other run loses a worker that it needs."""
+    """Return True if a new allocation gives a new run its minimum number of workers.
+
+    The result is False if that allocation takes from another run a worker that it needs.
+    """
     return all(
         len(after[run])
         >= min(demand.minimum, len(before[run]) if run in before else demand.minimum)
@@ -268,7 +276,7 @@ def _keeps_minimums(
 
 
 def _spare(demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]], run: str) -> int:
-    """Count the workers that a queued run could have without breaking another's minimum."""
+    """Count the workers that a queued run could get while the other runs keep their minimums."""
     usable = set(demands[run].candidates)
     needed = (
         max(min(demands[other].minimum, len(share)) - len(set(share) - usable), 0)
@@ -283,7 +291,10 @@ def _with_shares(
     demands: Mapping[str, Demand],
     shares: Mapping[str, tuple[str, ...]],
 ) -> ClusterMap:
-    """Return the map with each run's workers set from ``shares``. The revision does not change."""
+    """Return a copy of the map in which each run has the workers that ``shares`` lists for it.
+
+    The copy keeps the map's revision.
+    """
     tasks = Counter(run.task for run in cluster_map.runs.values())
     runs = {}
     for name, run in cluster_map.runs.items():

@@ -33,7 +33,11 @@ class Demand:
     held: Sequence[str] = ()
 
     def rank(self, count: int) -> tuple[bool, bool, int]:
-        """Rank the run's claim to one more worker if it has ``count``; a lower rank wins."""
+        """Return the run's priority for getting one more worker when it has ``count`` workers.
+
+        Lower values win. Runs without a worker come first, then runs below their minimum, and then the
+        runs with the fewest workers.
+        """
         return count > 0, count >= self.minimum, count
 
 

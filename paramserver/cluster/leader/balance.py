@@ -108,10 +108,11 @@ def _best_move(layout: Layout, counts: Sequence[int], options: Options, limit: i
 
 
 def _boundaries(left: Replicas, old: Replicas, new: Replicas, right: Replicas) -> int:
-    """Return the change in the number of blocks if a range's chain goes from ``old`` to ``new``.
+    """Return how many entries the cluster map gains if a range of slices moves to another chain.
 
-    ``left`` and ``right`` are the chains of the neighboring ranges. Neighbors with the same chain share
-    a block in the cluster map.
+    The range moves from the chain ``old`` to the chain ``new``, and ``left`` and ``right`` are the
+    chains of its neighbors. Adjacent ranges with the same chain share one entry (a block), so the
+    result may be negative.
     """
     return (left != new) + (right != new) - (left != old) - (right != old)
 
@@ -125,7 +126,7 @@ def merge(layout: Layout) -> Layout:
 
 
 def after_move(layout: Layout, move: Move) -> Layout:
-    """Return the layout that a move results in."""
+    """Return a table's assignment of slices to chains as it will be once ``move`` is complete."""
     chains = [chain for slices, chain in layout for _ in range(slices)]
     chains[move.start : move.stop] = [move.target] * (move.stop - move.start)
     return [(len([*same]), chain) for chain, same in groupby(chains)]

@@ -21,7 +21,7 @@ RESTORE_PENDING = (
 
 
 def storage_shards(view: LeaderView) -> list[Member]:
-    """Return the available shards that have a storage."""
+    """Return the available shards that are configured with storage for durable tables."""
     return [shard for shard in available_shards(view) if view.present[shard.name].storage]
 
 
@@ -58,7 +58,10 @@ def with_checkpoints(
 def absent_chains(
     cluster_map: ClusterMap, registered: Collection[PeerId]
 ) -> list[tuple[str, tuple[Member, ...]]]:
-    """Return the table and members of each durable chain of which no member is registered."""
+    """Return the chains of durable tables that have no registered member left.
+
+    Each item of the result is the table's name and the chain's members.
+    """
     return [
         (name, chain.members)
         for name, entry in cluster_map.tables.items()

@@ -199,7 +199,7 @@ def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:
 
 
 def _avoided_by_owner(view: LeaderView) -> dict[ChainOwner, frozenset[Member]]:
-    """Return the `avoided_shards` of each table and each run's scheduler.
+    """Return the shards that each table and each run's scheduler should not be placed on.
 
     A scheduler avoids the same shards as the first table of its run.
     """
@@ -229,7 +229,11 @@ def _last_resorts(
 def _replacements(
     view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
 ) -> list[Member]:
-    """Return the shards that can replace an avoided member: usable ones on hosts new to the chain."""
+    """Return the available shards that could take over from a chain member in ``avoided``.
+
+    A replacement must be on a host that the chain does not use yet, and must not be one of the
+    `_last_resorts`.
+    """
     used_hosts, unfit = {peer.host for peer in members}, _last_resorts(view, members, avoided)
     return [s for s in available_shards(view) if s not in unfit and s.host not in used_hosts]
 

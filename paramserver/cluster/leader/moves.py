@@ -89,7 +89,7 @@ def rebalance(view: LeaderView) -> ClusterMap:
 
 
 def _needs_broken_link(view: LeaderView, chain: Chain) -> bool:
-    """Return True if a chain's move involves both ends of a broken link."""
+    """Return True if a chain is being moved and includes two peers whose replication link failed."""
     peers = {member.id for member in chain.all_members} if chain.target else set()
     return any(peers.issuperset(link) for link in view.broken_links)
 
@@ -126,7 +126,10 @@ def _advance(
 
 
 def _merge_equal(chains: Sequence[Chain], revision: int) -> list[Chain]:
-    """Give adjacent chains with the same members one version, so that they share a block."""
+    """Give adjacent chains that have the same members the same chain version, ``revision``.
+
+    The cluster map can then store them as a single block.
+    """
     groups = [[*same] for _, same in groupby(chains, key=lambda chain: chain.members)]
     return [
         chain._replace(chain_version=revision) if len(group) > 1 else chain

@@ -127,12 +127,12 @@ class Leader:
         return self.coordinator.election.leads
 
     def wake(self) -> None:
-        """Schedule a reconciliation because the members, runs or map may have changed."""
+        """Make the leader examine the cluster again, as the members, runs or map may have changed."""
         self._dirty = True
         self._changes.notify()
 
     async def run(self) -> None:
-        """Reconcile the cluster whenever this peer is the leader, until cancelled."""
+        """Update the cluster map as peers and runs change while this peer leads, until cancelled."""
         while True:
             await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
             self._dirty = False
@@ -480,9 +480,10 @@ class Leader:
         return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
 
     def _may_preempt(self, view: LeaderView, run: str) -> bool:
-        """Return True if ``run`` may be ended once it has finished, to make room for a waiting run.
+        """Return True if the leader may remove ``run`` once it has finished, to admit a queued run.
 
-        This requires that its driver is gone and that its scheduler can be asked.
+        This requires that a run is waiting for resources, that the driver of ``run`` is gone, and that
+        its scheduler is reachable.
         """
         scheduler, spec = view.map.scheduler(run), view.runs.get(run)
         if scheduler is None or scheduler.id in view.unreachable:

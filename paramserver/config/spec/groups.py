@@ -84,7 +84,11 @@ def check_groups(groups: Groups, start: int, stop: int) -> None:
 
 
 def check_unused(ranges: Ranges, size: int) -> None:
-    """Raise ValueError unless the ranges are `Ranges` within ``size`` trainable elements."""
+    """Validate the ranges of parameters that a push marks as unused.
+
+    They must be non-empty, ascending, disjoint and within the ``size`` trainable elements. Otherwise,
+    this function raises ValueError.
+    """
     end = 0
     for start, stop in ranges:
         if not end <= start < stop <= size:
@@ -106,7 +110,7 @@ def overlapping(items: tuple[T, ...], start: int, stop: int) -> tuple[T, ...]:
 
 
 def local_groups(groups: Groups, start: int, stop: int) -> Groups:
-    """Return the parts of groups within ``[start, stop)``, counted from ``start``."""
+    """Cut parameter groups to the elements ``[start, stop)``, with offsets relative to ``start``."""
     return tuple(
         ParameterGroup(max(group.start, start) - start, min(group.stop, stop) - start, *group[2:])
         for group in overlapping(groups, start, stop)
@@ -114,7 +118,7 @@ def local_groups(groups: Groups, start: int, stop: int) -> Groups:
 
 
 def local_ranges(ranges: Ranges, start: int, stop: int) -> Ranges:
-    """Return the parts of ranges within ``[start, stop)``, counted from ``start``."""
+    """Cut ranges of elements to ``[start, stop)``, with offsets relative to ``start``."""
     inside = overlapping(ranges, start, stop)
     return tuple((max(a, start) - start, min(b, stop) - start) for a, b in inside)
 

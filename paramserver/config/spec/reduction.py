@@ -43,7 +43,7 @@ def subtrees(span: Span, microbatches: int) -> list[Span]:
 
 
 def children(subtree: Span) -> tuple[Span, Span]:
-    """Return the left and right child of a subtree that has at least two microbatches."""
+    """Split a range of two or more microbatches into its two children in the reduction tree."""
     middle = subtree.start + (1 << (len(subtree) - 1).bit_length() - 1)
     return Span(subtree.start, middle), Span(middle, subtree.stop)
 
@@ -60,7 +60,10 @@ def parent(subtree: Span, microbatches: int) -> Span:
 
 
 def is_subtree(span: Span, microbatches: int) -> bool:
-    """Return True if ``span`` is a subtree of a step with this many microbatches."""
+    """Return True if the range of microbatches ``span`` is a node of the reduction tree.
+
+    ``microbatches`` is the number of microbatches in the step.
+    """
     if not 0 <= span.start < span.stop <= microbatches:
         return False
     size = 1 << (len(span) - 1).bit_length()

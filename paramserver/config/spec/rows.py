@@ -168,12 +168,15 @@ def _mix(values: Keys) -> Keys:
 
 
 def keys_of(ids: Ids) -> Keys:
-    """Return the key of each int64 id. Distinct ids have distinct keys."""
+    """Hash int64 row ids to the uint64 keys by which a sparse table orders and places its rows.
+
+    Distinct ids have distinct keys.
+    """
     return _mix(ids.view(np.uint64) + _GOLDEN)
 
 
 def ids_of(keys: Keys) -> Ids:
-    """Return the id of each key: the inverse of `keys_of`."""
+    """Convert the hashed keys of a sparse table's rows back to their ids; the inverse of `keys_of`."""
     values = (keys ^ keys >> 31 ^ keys >> 62) * _SECOND_INVERSE
     values = (values ^ values >> 27 ^ values >> 54) * _FIRST_INVERSE
     ids: Ids = ((values ^ values >> 30 ^ values >> 60) - _GOLDEN).view(np.int64)

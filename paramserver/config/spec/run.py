@@ -251,7 +251,10 @@ class RunSpec(FrozenModel):
 
     @property
     def approximation(self) -> str | None:
-        """A note for the run's summary on why compression or DiLoCo is not reproducible, or None."""
+        """A note for the run's summary on why its results are not bit-identical, or None.
+
+        Only runs that use compression or DiLoCo have such a note.
+        """
         if self.diloco is not None:
             return (
                 "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "

@@ -48,12 +48,12 @@ def _walk(shapes: Any, path: str) -> Iterator[tuple[str, Shape]]:
 
 
 def key_path(path: str, key: object) -> str:
-    """Return the path of a dict's value."""
+    """Return the path, such as ``encoder.weight``, of the item ``key`` of the dict at ``path``."""
     return f"{path}.{key}" if path else str(key)
 
 
 def index_path(path: str, index: int) -> str:
-    """Return the path of an element of a list or tuple."""
+    """Return the path, such as ``layers[0]``, of the item ``index`` of the sequence at ``path``."""
     return f"{path}[{index}]"
 
 

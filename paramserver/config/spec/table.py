@@ -191,7 +191,7 @@ class Optimizer(Hyperparameters, FrozenModel):
         return self.clip_value is not None or self.clip_norm is not None
 
     def phase_at(self, update: int) -> OptimizerPhase | None:
-        """Return the phase that contains server update ``update``, or None before the first phase."""
+        """Return the `OptimizerPhase` that contains update ``update``, or None if none has begun."""
         started = bisect_right(self.phases, update, key=attrgetter("first"))
         return self.phases[started - 1] if started else None
 
@@ -387,5 +387,8 @@ needs the shadows of two steps, and the difference between them.
 
 
 def shadow_bytes(spec: TableSpec) -> int:
-    """Return the memory that the primaries of a whole table reserve for shadows, in bytes."""
+    """Return the bytes that a table's primaries reserve for compression; 0 if it is off.
+
+    With compression, a primary tracks the copy of each slice that a worker holds (its shadow).
+    """
     return 0 if spec.compression is None else RESERVED_COPIES * ITEMSIZE * spec.size

@@ -100,7 +100,7 @@ def record_progress(
 
 
 def postpone_calibration(worker: Worker, now: float) -> None:
-    """Set the time of a worker's next speed measurement, later with each one it has had."""
+    """Schedule a worker's next speed measurement. The interval doubles each time, up to a limit."""
     interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations - 1, 30)
     worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
 
@@ -180,8 +180,8 @@ def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
 def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
     """Return a BSP worker's next task, or None if it must wait.
 
-    A worker with microbatches gets its plan, unless it has completed that plan. A worker without
-    microbatches gets a calibration, which measures its speed, when one is due.
+    A worker that has microbatches assigned is told to compute them, unless it has already done so. Any
+    other worker is told to measure its speed (`Calibrate`) when a measurement is due.
     """
     if run.step.has_work(worker.id):
         return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None

@@ -218,7 +218,10 @@ def _report(run: Run, report: Report, now: float) -> Answer | None:
 
 
 def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
-    """Record a DiLoCo worker's position, and give it the assignments that it asks for."""
+    """Handle a DiLoCo worker's progress report, and return the reply.
+
+    The reply has the new ranges of examples that the worker asked for, and the current settings.
+    """
     run.workers.raise_if_evicted(worker.id)
     if progress.trained not in (0, worker.trained):  # only new examples count as progress
         assignment.record_completion(run, worker, 0, now)
@@ -302,7 +305,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
 def _record_steps(
     run: Run, worker: Worker, report: Report, progress: StepProgress, now: float
 ) -> None:
-    """Apply a BSP worker's metrics and position."""
+    """Record the microbatch results and the progress in a BSP worker's report, and advance the run."""
     for step, microbatch, examples, sums, weight, rate in report.microbatches:
         run.step.record(worker, step, microbatch, MetricSums(examples, sums, weight), rate)
     run.step.record_committed(progress.committed)

@@ -48,7 +48,7 @@ class PermitPull(NamedTuple):
 
 
 class EvictWorker(NamedTuple):
-    """Fail a worker's pending requests with `error`, and fence it off on the shards."""
+    """Fail an evicted worker's pending requests with `error`, and make the shards reject its pushes."""
 
     worker: PeerId
     error: Evicted

@@ -1,4 +1,4 @@
-"""Read-only views of a run: its status document and the driver's directive."""
+"""Builds the status document of a run, and the instructions that the scheduler gives its driver."""
 
 from __future__ import annotations
 

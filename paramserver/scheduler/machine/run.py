@@ -143,7 +143,7 @@ class Run:
 
     @property
     def stride(self) -> int:
-        """The examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
+        """The number of examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
         return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
 
     @property
@@ -178,7 +178,7 @@ class Run:
         return self.statistics.seconds(self.evaluations.started_at if validating else now)
 
     def reschedule(self) -> None:
-        """Record a user-visible change that may make tasks available to idle workers."""
+        """Note that the run's status changed, and that idle workers should be offered tasks again."""
         self.revision += 1
         self.needs_scheduling = True
 
@@ -203,14 +203,14 @@ class Run:
         self.revision += 1
 
     def advance_steps(self, now: float, pace: Worker | None = None) -> None:
-        """Close the BSP steps that are complete, and assign more; see `BspSteps.extend`."""
+        """Record the BSP steps that are complete, and assign further steps; see `BspSteps.extend`."""
         while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
             self.close_step(now)
         if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
             self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, pace)
 
     def close_step(self, now: float) -> None:
-        """Close the next BSP step, which the shards have committed, and continue the run."""
+        """Record the oldest unfinished BSP step as done, now that the shards have committed it."""
         epochs = self.statistics.epochs_done
         self.step.close(self.statistics, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
@@ -227,10 +227,11 @@ class Run:
             self._after_update(self._last_epoch > epochs, now)
 
     def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
-        """Continue with the weights that the driver's solver set for `step`, or end training.
+        """Continue the run after the driver's solver, such as L-BFGS, has set the weights for `step`.
 
-        A stopping run continues until the driver has restored the best weights and passes `last`.
-        The weights are validated whenever the solver is done with a minibatch.
+        `last` ends training. A run that is asked to stop continues until the driver has restored the
+        best weights and passes `last`. If there is a validation set, the weights are validated whenever
+        the solver moves on to the next minibatch.
         """
         if self.phase is not Phase.SOLVE or step != self.step.number:
             return
@@ -250,7 +251,7 @@ class Run:
     def range_done(
         self, worker: Worker, number: int, position: int, sums: MetricSums, now: float
     ) -> None:
-        """Record that an SSP or ASP worker advanced assignment `number` to `position`."""
+        """Record that an SSP or ASP worker has trained on its assignment `number` up to `position`."""
         assignment = self.ranges.record(worker, number, position, sums, self.statistics, now)
         if assignment is None:
             return
@@ -432,7 +433,10 @@ class Run:
     # Checkpoints
 
     def progress(self, now: float) -> dict[str, Any]:
-        """Return the durable part of the state as JSON-compatible values; see `SavedProgress`."""
+        """Return the part of the run's state that a checkpoint saves, as JSON-compatible values.
+
+        `SavedProgress` defines the format.
+        """
         stopping = self.early_stopping
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous

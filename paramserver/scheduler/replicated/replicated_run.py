@@ -110,7 +110,7 @@ class ReplicatedRun:
     # The primary
 
     def time(self, now: float) -> float:
-        """Convert local monotonic time to run time."""
+        """Convert this peer's monotonic time `now` to the run's clock, which never goes backward."""
         return max(now - self._start_time, self.run.time)
 
     def handle(self, event: Event, now: float) -> int:

@@ -1,4 +1,4 @@
-"""Fencing: every primary must reject an evicted worker before its range is reassigned."""
+"""Makes every primary reject an evicted worker's pushes before its examples are reassigned."""
 
 from __future__ import annotations
 
@@ -54,11 +54,11 @@ class Evictions:
         self._unconfirmed: set[PeerId] = set()
 
     def notify(self) -> None:
-        """Wake `run` because a worker was evicted."""
+        """Wake the background task that tells the shards about evictions, after a new eviction."""
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Fence off evicted workers until cancelled."""
+        """Tell the shards to reject the pushes of each evicted worker, until cancelled."""
         while True:
             self._wakeup.clear()
             for peer in list(self.replicated.run.ranges.withheld):

@@ -328,7 +328,7 @@ class SchedulerService:
 
     @property
     def _withheld(self) -> str | None:
-        """The reason why the leader gives this run no worker, or None if it withholds none."""
+        """The reason why the leader gives this run no workers, or None if the run may have workers."""
         entry = self._view.map.runs.get(self.spec.name)
         return entry.waits_for if entry is not None else None
 

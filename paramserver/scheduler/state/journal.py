@@ -66,7 +66,7 @@ class Journal:
     notices: Recent[Notice] = field(default_factory=_bounded)
 
     def stamp(self, now: float) -> JournalEntry:
-        """Allocate the next sequence number, for an event that the caller appends to a queue."""
+        """Return the sequence number and elapsed time for a new event, which the caller then stores."""
         self.last_seq += 1
         return {"seq": self.last_seq, "elapsed": now - self.started}
 

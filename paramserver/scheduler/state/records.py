@@ -49,7 +49,10 @@ class MetricSums:
         return self.examples if self.weight is None else self.weight
 
     def add(self, *results: MetricSums) -> None:
-        """Add `results` in the given order; names beyond the first `MAX_METRICS` are ignored."""
+        """Add the metrics of `results` to these sums, in the given order.
+
+        Once there are `MAX_METRICS` metrics, those with new names are ignored.
+        """
         totals = self.by_name
         for result in results:
             if self.weight is not None or result.weight is not None:
@@ -157,7 +160,7 @@ class Assignment:
 
     @property
     def remaining(self) -> Span:
-        """The positions that have not been reported yet."""
+        """The positions of the assigned examples for which the worker has not reported results yet."""
         return Span(self.position, self.span.stop)
 
 

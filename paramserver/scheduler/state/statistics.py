@@ -25,20 +25,20 @@ MAX_DEPARTED = 32
 
 @dataclass(slots=True)
 class Seconds:
-    """A sum of `TimeBreakdown` values."""
+    """The total seconds that workers have spent computing, on the network and waiting."""
 
     compute: float = 0.0
     network: float = 0.0
     waiting: float = 0.0
 
     def add(self, seconds: TimeBreakdown) -> None:
-        """Add each part."""
+        """Add the compute, network and waiting time in `seconds` to the totals."""
         self.compute += seconds.compute
         self.network += seconds.network
         self.waiting += seconds.waiting
 
     def dump(self) -> TimeDocument:
-        """Return the parts as JSON-compatible values."""
+        """Return the compute, network and waiting time as a JSON-compatible dict."""
         return {"compute": self.compute, "network": self.network, "waiting": self.waiting}
 
 
@@ -142,7 +142,10 @@ class Statistics(Totals):
         self.last_step_at = now
 
     def count_stall(self, seconds: float) -> None:
-        """Count a stall of the scheduler itself toward the longest pause, but not as training time."""
+        """Account for a pause of the scheduler's own process that lasted `seconds`.
+
+        The pause counts toward the longest time between two steps, but not as training time.
+        """
         self.last_step_at -= seconds
 
     def seconds(self, now: float) -> float:

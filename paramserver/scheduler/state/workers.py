@@ -40,7 +40,7 @@ intervals.
 
 @dataclass(slots=True)
 class Preparation:
-    """The activity of a worker that has not joined yet, and the times of its heartbeats."""
+    """What a worker is doing before it joins the run, and when it was first and last heard from."""
 
     activity: str
     first_seen: float
@@ -205,7 +205,10 @@ class Workers:
             self.active[peer].disconnected_at = now
 
     def suspect(self, peer: PeerId) -> None:
-        """Shorten the heartbeat timeout of a worker whose slices have failed over."""
+        """Mark a worker as probably dead, because its peer was removed from the replica chains.
+
+        A suspected worker is evicted after a shorter heartbeat timeout.
+        """
         if peer in self.active:
             self.active[peer].suspected = True
 

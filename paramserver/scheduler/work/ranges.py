@@ -108,7 +108,7 @@ class RangeAssigner:
     due: int = 0
 
     def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Assignment:
-        """Create an assignment with a unique number."""
+        """Create the assignment of the examples `span` of an epoch, and give it a unique number."""
         self.granted += 1
         return Assignment(self.granted, epoch, span, span.start, evaluate)
 
@@ -137,7 +137,7 @@ class RangeAssigner:
         return _train_range(assignment, stride, worker.step, statistics)
 
     def _enter(self, worker: Worker) -> None:
-        """Add a worker to the staleness bound, after raising its step to the slowest worker's.
+        """Start counting a worker in the SSP staleness bound, at no earlier a step than the slowest.
 
         A worker that was idle would otherwise hold back all others until it had caught up.
         """
@@ -304,7 +304,10 @@ class RangeAssigner:
             self.queue.requeued.append((assignment.epoch, assignment.remaining))
 
     def withhold(self, worker: Worker) -> None:
-        """Hold back an evicted worker's assignment until every primary has fenced off the worker."""
+        """Take an evicted worker's assignment from it, but do not offer it to other workers yet.
+
+        The examples can be reassigned only once every primary rejects the worker's pushes.
+        """
         self._cancel_reservation(worker)
         assignment, worker.assignment = worker.assignment, None
         if assignment is not None:
@@ -313,7 +316,7 @@ class RangeAssigner:
                 self.bound.leave(worker.step)
 
     def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
-        """Return the queue as it would be if all assignments ended now.
+        """Return the queue of examples to save in a checkpoint, with all unfinished ranges put back.
 
         The result shares its `Epoch` objects with the live queue, so the caller must not change them.
         """

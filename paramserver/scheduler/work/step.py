@@ -121,7 +121,7 @@ class BspSteps:
 
     @property
     def next_rate(self) -> float | None:
-        """The operator's learning rate for step `number`, or None."""
+        """The learning rate that an operator has set for the next step to finish, or None if unset."""
         return self.assignments[0].window.learning_rate if self.assignments else self.learning_rate
 
     # Assigning
@@ -186,7 +186,7 @@ class BspSteps:
         return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
 
     def _cover(self, assignment: WindowAssignment, candidates: Sequence[Worker]) -> None:
-        """Assign a window's uncovered microbatches by speed, if there are any candidates."""
+        """Divide a window's unassigned microbatches among `candidates`, according to their speeds."""
         if candidates and (gaps := assignment.uncovered()):
             window = assignment.window
             shares = _shares(candidates, sum(map(len, gaps)), window.stride / window.microbatches)
@@ -229,11 +229,11 @@ class BspSteps:
             workers.journal.record_microbatches(count, message, now)
 
     def has_work(self, peer: PeerId) -> bool:
-        """Return True if a worker has microbatches in an open step."""
+        """Return True if a worker has microbatches in a step that is assigned but not finished."""
         return any(peer in assignment.ranges for assignment in self.assignments)
 
     def plan_for(self, worker: Worker, workers: Workers) -> StepPlan:
-        """Return a worker's part of the open steps."""
+        """Return the task that tells a worker its microbatches in all assigned, unfinished steps."""
         windows = [
             AssignedWindow(item.window, [(span.start, span.stop) for span in own])
             for item in self.assignments
@@ -252,7 +252,9 @@ class BspSteps:
         self.cover(workers)
 
     def admit(self, worker: Worker, workers: Workers) -> bool:
-        """Give a newly measured worker its share of the windows that no other worker has reached.
+        """Give microbatches to a worker whose speed has just been measured.
+
+        Only the windows of steps that no other worker has reached yet are redistributed.
 
         Returns:
             True if it got any microbatches.
@@ -273,7 +275,7 @@ class BspSteps:
         return self.has_work(worker.id)
 
     def cover(self, workers: Workers) -> None:
-        """Assign all microbatches of open steps that have no worker."""
+        """Assign to workers all microbatches of unfinished steps that currently have no worker."""
         candidates = self._candidates(workers)
         for assignment in self.assignments:
             self._cover(assignment, candidates)
@@ -367,7 +369,10 @@ class BspSteps:
         )
 
     def close(self, statistics: Statistics, journal: Journal, now: float) -> None:
-        """Count step `number`, which the shards have committed, and advance to the next."""
+        """Add the metrics of the current step to the statistics, and advance to the next step.
+
+        The shards must have committed the current step.
+        """
         window, by_index = self.assignments[0].window, self.results.pop(self.number, {})
         minibatch = window.minibatch(self.number)
         results = [by_index[index] for index in sorted(by_index)]

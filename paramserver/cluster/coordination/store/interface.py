@@ -183,7 +183,7 @@ class StoreSession:
 
     @property
     def lag(self) -> float | None:
-        """Seconds since the last renewing request was sent; None before the first."""
+        """The seconds since the last request that renewed the session was sent, or None if none has."""
         answered = self.valid_until - self.validity * self.timeout
         return self.clock() - answered if answered > float("-inf") else None
 
@@ -207,7 +207,7 @@ class StoreSession:
     # For backends
 
     def move(self, state: SessionState, *, session: int | None = None) -> None:
-        """Transition to ``state``, adopt the ID ``session`` if given, and notify ``changes``."""
+        """Change the session's state, and its ID if ``session`` is given, and notify the waiters."""
         if session is not None and session != self.id:
             self._left_at = float("-inf")
             if self.id:
@@ -226,7 +226,11 @@ class StoreSession:
         self.changes.notify()
 
     def acknowledge(self, session: int, sent: float) -> None:
-        """Renew the session after a reply to a request that ``session`` sent at time ``sent``."""
+        """Extend the time for which the session is known to be valid, because the server replied.
+
+        ``sent`` is the time at which the request was sent. The reply is ignored if ``session``, the ID
+        of the session that sent the request, is no longer the current ID.
+        """
         if session == self.id:
             self.valid_until = max(self.valid_until, sent + self.validity * self.timeout)
 
@@ -256,7 +260,7 @@ A = TypeVar("A")
 
 
 class StoreLink(Protocol):
-    """One connection to the store's server."""
+    """The interface of a client's connection to the server of the coordination store."""
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
         """Send a request, without retries, and return the reply within ``timeout`` seconds.

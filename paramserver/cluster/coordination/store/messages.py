@@ -22,7 +22,10 @@ class Caller(NamedTuple):
 
 @message(33)
 class SessionOpened:
-    """Reply to `OpenSession`: session ID, attachment and negotiated timeout in seconds."""
+    """Reply to `OpenSession`, with the session's ID and its negotiated timeout in seconds.
+
+    ``attachment`` is the number of this connection within the session, counted from 1.
+    """
 
     session: int
     attachment: int

@@ -90,7 +90,7 @@ class SessionKeeper:
 
     @property
     def linked(self) -> bool:
-        """True if a link is currently open."""
+        """True if the client currently has an open connection to the store's server."""
         return self._link is not None
 
     # Lifecycle

@@ -15,7 +15,7 @@ A = TypeVar("A")
 
 
 class RemoteLink:
-    """A `StoreLink` over one channel."""
+    """A connection over the network to the coordination store that another peer hosts."""
 
     def __init__(self, channel: Channel, address: str) -> None:
         self._channel = channel

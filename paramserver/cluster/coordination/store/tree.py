@@ -114,7 +114,9 @@ class Tree:
         return expired
 
     def open(self, session: int, timeout: float, now: float) -> tuple[int, float]:
-        """Open a session with a caller-chosen ID; return its attachment and negotiated timeout.
+        """Open a session with the ID ``session``, which the caller chooses.
+
+        The result is the number of the session's first connection, 1, and its negotiated timeout.
 
         Raises:
             Unavailable: There are too many sessions, or the ID is 0 or in use.
@@ -127,7 +129,7 @@ class Tree:
         return 1, timeout
 
     def attach(self, session: int, now: float) -> tuple[int, float]:
-        """Resume a session on a new connection; return its new attachment and its timeout.
+        """Resume a session on a new connection; return that connection's number and the timeout.
 
         Raises:
             SessionExpired: The session does not exist.
@@ -151,7 +153,7 @@ class Tree:
         state.expires = max(state.expires, now + state.timeout)
 
     def attached(self, session: int, attachment: int) -> bool:
-        """Return True if the session is live and ``attachment`` is its current connection."""
+        """Return True if the session is live and its current connection is number ``attachment``."""
         state = self.sessions.get(session)
         return state is not None and state.attachment == attachment
 

@@ -87,8 +87,9 @@ class ZooKeeperCredentials:
     def guards(self, acl: Iterable[Any]) -> bool:
         """Return True if ``acl`` lets only holders of these credentials modify the znode.
 
-        x509 entries are allowed, because ZooKeeper adds the creator's client certificate to the ACL.
-        An attacker can add a certificate too, but not our credentials' digest next to it.
+        The ACL must contain the digest of these credentials. It may also contain x509 entries, because
+        ZooKeeper adds the creator's client certificate to the ACL. An attacker's znode may list a
+        certificate too, but the attacker cannot compute the digest.
         """
         user = self.secret.partition(b":")[0].decode(errors="replace")
         own = set()
