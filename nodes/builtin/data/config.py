@@ -328,7 +328,10 @@ class DataConfig(Section):
         return self
 
     def _check_pretrained(self) -> None:
-        """Raise a field error if `class_names` or `example_shape` cannot be honored."""
+        """Check that `class_names` and `example_shape`, which a pretrained model sets, fit the data.
+
+        A mismatch raises a validation error for that field.
+        """
         if self.example_shape is not None and self.kind in ("images", "text"):
             raise field_error(
                 "example_shape",

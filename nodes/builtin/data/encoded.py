@@ -109,7 +109,7 @@ class IdBatch:
         ids: npt.NDArray[np.integer],
         values: npt.NDArray[np.floating],
     ) -> IdBatch:
-        """Build a batch from the id of each entry, by sorting them."""
+        """Build a batch from sparse rows in CSR form, given the id and the value of each entry."""
         distinct, indices = np.unique(ids.astype(np.int64, copy=False), return_inverse=True)
         floats = np.ascontiguousarray(values, np.float32)
         return IdBatch(distinct, indptr.astype(np.int32), indices.astype(np.int32), floats)

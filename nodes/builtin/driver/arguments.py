@@ -77,7 +77,10 @@ def keyword_flags(
 
 
 def source_name(recipe: RecipeSource | None) -> str:
-    """Return the name for a recipe's runs; None stands for data in memory."""
+    """Return the name after which a recipe's runs are named.
+
+    ``recipe`` is None if the user passed only in-memory data, which gets a default name.
+    """
     if recipe is None:
         return Path(ARRAYS_FILE).stem
     if isinstance(recipe, Recipe):

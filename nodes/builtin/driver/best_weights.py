@@ -1,4 +1,7 @@
-"""Makes the weights of the best validation the run's model, for `early_stopping.restore_best`."""
+"""Saves the weights with the best validation score as the run's model.
+
+This implements `early_stopping.restore_best`.
+"""
 
 from __future__ import annotations
 

@@ -52,7 +52,11 @@ def _publish(dataset: Dataset, location: str | None) -> None:
 
 
 def _base_schema(recipe: Recipe, checkpoint: Checkpoint | None) -> Schema | None:
-    """Return the schema of the model that a run fine-tunes, if the data is prepared as for it."""
+    """Return the schema of the model that a run fine-tunes, so that its preprocessing is reused.
+
+    The result is None if the run does not fine-tune a model of tabular data, or if it resumes a run
+    that did not reuse that preprocessing.
+    """
     if recipe.model.weights is None:
         return None
     if checkpoint is None:

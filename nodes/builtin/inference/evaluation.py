@@ -225,7 +225,10 @@ def _open_beside(model: Path, name: str) -> Iterator[IO[bytes]]:
 
 
 def _uploaded_data(model: Path, data: str) -> str | None:
-    """Return the URL of in-memory data that was uploaded with a model's run, if ``data`` is such."""
+    """Return the URL of the data file ``data`` if it was uploaded with a model's run, else None.
+
+    Only the files in which a run saved its in-memory training data are considered.
+    """
     from paramserver.checkpoint import (
         read_index,  # slow to import
         run_url,

@@ -70,7 +70,10 @@ class SparkOutputs:
         return list(dict.fromkeys(found))
 
     def predict(self, batch: pa.RecordBatch, vectors: Sequence[str]) -> Iterator[pa.StructArray]:
-        """Yield the fields of `types` for consecutive rows; ``vectors`` names the ML vectors."""
+        """Predict the rows of ``batch``, and yield the output columns as struct arrays, in row order.
+
+        ``vectors`` names the input columns that hold Spark ML vectors.
+        """
         kinds = {source.name: source.kind for source in load_pipeline(self._tabular).inputs}
         for part in convert_batch(batch, {name: kinds[name] == "sparse" for name in vectors}):
             for outputs in self._model.iter_outputs(part):

@@ -86,7 +86,10 @@ def load(path: str | Path) -> TrainedModel:
 
 
 def _read(file: Path, shown: Path) -> TrainedModel:
-    """Read a model's dense weights and map its rows; `shown` becomes its path."""
+    """Load a model file, reading its dense weights and memory-mapping its sparse tables.
+
+    The model reports ``shown`` as its path, which may differ from the local ``file``.
+    """
     identity = _identity(file)
     saved = read_model(file)
     rows = map_rows(file, saved.model)
@@ -159,7 +162,11 @@ class TrainedModel:
         return state | {"rows": {name: one.read(0, len(one)) for name, one in self.rows.items()}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a pickled model. Its rows move to a file that is deleted, but stays mapped."""
+        """Restore a pickled model.
+
+        The rows of its sparse tables are written to a temporary file and memory-mapped. The file is
+        deleted at once, which leaves the mapping valid.
+        """
         vars(self).update(state)
         if state["rows"]:
             with tempfile.TemporaryDirectory() as directory:

@@ -1,4 +1,7 @@
-"""Predicts each variant of a recipe on each size of a cluster, and chooses one. No I/O."""
+"""Predicts a recipe's speed for each mode, codec and number of workers, and picks the best.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +54,16 @@ class Option:
 
     @property
     def too_short(self) -> bool:
-        """True if the run has too few rounds for DiLoCo."""
+        """True if this option uses DiLoCo, and the run synchronizes too few times to train well."""
         return self.rounds is not None and self.rounds < ENOUGH_ROUNDS
 
 
 class Alternative(NamedTuple):
-    """A ``change`` that only the user can make, and the ``option`` that is then best."""
+    """A suggestion that would speed up training, but that the planner leaves to the user.
+
+    ``change`` describes the suggestion, such as a larger batch size or more shards. ``option`` is the
+    best way to train after that change.
+    """
 
     change: str
     option: Option
@@ -87,9 +94,11 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Planner:
-    """Plans a recipe's ``variants`` on a ``cluster`` of machines with a ``link`` and ``timings``.
+    """Predicts the speed of each variant (mode and codec) of a recipe, and chooses the best.
 
-    ``standing`` is True for a running cluster, whose shards stay if a run uses fewer workers.
+    The predictions use the size of the ``cluster``, its network ``link``, and the ``timings``
+    measured on this machine. ``standing`` is True for a cluster that is already running, which keeps
+    all its shards even if a run uses fewer workers.
     """
 
     variants: Variants
@@ -99,7 +108,7 @@ class Planner:
     standing: bool = False
 
     def plan(self) -> Plan:
-        """Predict all options, and choose."""
+        """Predict the speed of every option, and return a plan with the best one and alternatives."""
         own, workers = self.variants.own, self.cluster.workers
         spec = own.spec
         if self.variants.task.recipe.train.microbatches is None:
@@ -126,7 +135,7 @@ class Planner:
         return [self._tuned(variant, size) for size in sizes for variant in self.variants.usable]
 
     def _tuned(self, variant: Variant, workers: int) -> Option:
-        """Return a variant with the microbatches or the local steps that suit ``workers``."""
+        """Predict a variant on ``workers`` workers, after tuning its microbatches or local steps."""
         spec = variant.spec
         if spec.diloco is None:
             tuned = self._with_microbatches(spec, workers)

@@ -44,7 +44,7 @@ class _LocalBlobs:
         return bytearray(self.files[digest].read_bytes())
 
     def record_progress(self, size: int) -> None:
-        """Do nothing: nobody waits for this process."""
+        """Ignore a progress report, which is not needed while timing a step locally."""
 
 
 def measure_step(variants: Variants) -> tuple[str, Timings]:
@@ -99,7 +99,7 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
 
 
 def _time(call: Callable[[], object], seconds: float = 0.03) -> float:
-    """Return the median duration of the calls in about ``seconds``."""
+    """Run ``call`` repeatedly for about ``seconds``, and return its median duration in seconds."""
     return statistics.median(duration for (duration,) in _samples([call], seconds))
 
 

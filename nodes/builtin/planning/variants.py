@@ -57,7 +57,10 @@ class Variants(NamedTuple):
 
 
 def spec_of(recipe: Recipe, dataset: Dataset, settings: Settings) -> RunSpec:
-    """Return the specification of a recipe with other settings, or raise `ConfigurationError`."""
+    """Return the `RunSpec` of a recipe after overriding its keys with ``settings``.
+
+    If the resulting recipe is invalid, `ConfigurationError` is raised.
+    """
     sets = [f"{key}={value}" for key, value in settings.items()]
     changed = load(Recipe, document=recipe.dump(), environ={}, sets=sets).config if sets else recipe
     return _Task(changed, dataset).spec("plan", 1, None)
@@ -99,5 +102,8 @@ def find_variants(recipe: Recipe, dataset: Dataset) -> Variants:
 
 
 def _reason(error: ConfigurationError) -> str:
-    """Return an error's first line without its source, which the user did not write."""
+    """Return the first line of an error, to explain why a variant cannot be used.
+
+    A prefix such as "command line: " is removed, because the planner made that override itself.
+    """
     return str(error).splitlines()[0].removeprefix("configuration: ").removeprefix("command line: ")

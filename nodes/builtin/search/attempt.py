@@ -161,7 +161,7 @@ class Attempt(ProgressDisplay):
         self.on_end(self)
 
     def __call__(self, event: Event) -> None:
-        """Follow the events of the run."""
+        """Handle an event of the run: note the run's name, or pass a validation score to `on_score`."""
         if event["kind"] == "progress":
             self.run = event["run"]
         elif event["kind"] == "validation" and is_compared(event["epoch"]):
@@ -170,7 +170,7 @@ class Attempt(ProgressDisplay):
                 self.on_score(self, event["epoch"], score)
 
     def prune(self, epoch: int, score: float) -> None:
-        """Stop the run for good."""
+        """Stop this trial permanently, because its ``score`` after ``epoch`` is too poor."""
         self.pruned_at = epoch, score
         self.stop("pruned")
 

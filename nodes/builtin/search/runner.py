@@ -92,7 +92,11 @@ class SearchRunner:
         return bool(remaining) and not self._stopping
 
     def _step(self) -> None:
-        """Handle a message, or else start a trial, or else wait for a message."""
+        """Run one iteration of the search's main loop.
+
+        It starts a trial if one can start and no message from a trial's thread is waiting. Otherwise
+        it waits briefly for such a message, and handles it.
+        """
         self.display.refresh(self.journal.trials.values(), self._active.values())
         free = set(range(self._slots)) - self._active.keys()
         # Trials that each got some of their peers on a full cluster would wait for each other.

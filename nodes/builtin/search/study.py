@@ -76,9 +76,10 @@ class Study:
         return trial
 
     def should_prune(self, number: int, epoch: int, epochs: int, score: float) -> bool:
-        """Record a trial's score after ``epoch`` of its ``epochs``; return True if it should stop.
+        """Record a trial's score after ``epoch`` of ``epochs``, and return True to stop the trial.
 
-        It should if its best score is worse than the median of the done trials at that epoch.
+        A trial is stopped early if its best score is worse than the median score that the completed
+        trials had at the same epoch.
         """
         self._report(number, epoch, score)
         eligible = self._settings.prune and max(WARMUP_FRACTION * epochs, 1) <= epoch < epochs

@@ -147,7 +147,10 @@ def _fit(x: Doubles, y: Doubles) -> tuple[Doubles, float]:
 
 
 def _format(terms: Mapping[str, float], *, product: bool) -> str:
-    """Return a formula such as "a - 2 * b" or "a / b", without its constant."""
+    """Format a leak's formula, such as "a - 2 * b" or "a / b", without its constant term.
+
+    ``terms`` maps column names to their weights, or to their exponents if ``product`` is true.
+    """
     parts = []
     for name, weight in sorted(terms.items(), key=lambda term: term[1] < 0):
         size = f"{abs(weight):.3g}"

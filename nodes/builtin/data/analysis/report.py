@@ -54,7 +54,10 @@ class ColumnSummary:
     top: dict[str, float] | None = None
 
     def describe_numbers(self, values: Doubles) -> None:
-        """Set `mean`, `quantiles` and `histogram` from a sample [rows] in which NaN is missing."""
+        """Set the column's `mean`, `quantiles` and `histogram` from a sample of its values.
+
+        NaN marks a missing value, and is ignored.
+        """
         values = values[~np.isnan(values)]
         if not len(values):
             return

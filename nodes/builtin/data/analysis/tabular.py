@@ -159,7 +159,10 @@ def _describe_sample(column: ColumnSummary, value: Value) -> None:
 
 
 def _count(analysis: Analysis, data: ParsedRows, inputs: Mapping[str, Input]) -> None:
-    """Count missing and invalid values, and replace the sample's mean and range by the data's."""
+    """Read all rows to count the missing and invalid values of each column in ``analysis``.
+
+    The mean, minimum and maximum, which were estimated from a sample, become exact too.
+    """
     totals: dict[str, float] = dict.fromkeys(inputs, 0.0)
     absent: Counter[str] = Counter()
     report = ValueCounts(strict=False)
@@ -220,7 +223,10 @@ def _find_leaks(analysis: Analysis, values: Mapping[str, Value], label: str) -> 
 
 
 def _as_numbers(value: Value | None) -> Doubles | None:
-    """Return numbers, or the codes of strings, with NaN if missing; None for lists."""
+    """Convert a column to floats, with NaN for missing values; return None if it cannot be.
+
+    Each distinct string becomes a distinct integer. Lists cannot be converted.
+    """
     if isinstance(value, Strings):
         return np.where(value.missing, np.nan, value.distinct().codes)
     return value.astype(np.float64) if isinstance(value, np.ndarray) else None

@@ -57,7 +57,11 @@ class Block:
         return Block(x, np.concatenate([part.y for part in parts]))
 
     def features(self, transform: Transform, out: Floats | None = None) -> Floats:
-        """Return the model's inputs [rows, features]; ``transform`` applies only to integers."""
+        """Return the block's features as the float32 matrix [rows, features] that a model reads.
+
+        ``transform`` is applied only to features that are stored as integers, such as pixels.
+        Features that are stored as floats are already preprocessed.
+        """
         if self.ids is not None:
             return Encoded(self.x.dense).to_dense(out)
         if self.x.dense.dtype == np.float32:
@@ -67,7 +71,10 @@ class Block:
         return self.x.to_dense(out, transform.scale)
 
     def id_batch(self) -> IdBatch | None:
-        """Return the ids of rows that were read from a file, if they have any."""
+        """Return the rows' ids, which a sparse model looks up, or None if the rows have no ids.
+
+        Call this only on rows that were read from a block file.
+        """
         if self.ids is None or self.x.sparse is None:
             return None
         return IdBatch.compact(self.ids, self.x.sparse)

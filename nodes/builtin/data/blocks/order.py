@@ -91,9 +91,9 @@ class EpochOrder:
         return parts[0] if len(parts) == 1 else np.concatenate([np.zeros(0, np.int64), *parts])
 
     def take_blocks_ahead(self) -> list[int]:
-        """Return the blocks of the current window and the next ones, for the caller to prefetch.
+        """Return the indices of the blocks that the epoch reads now and next, to prefetch them.
 
-        The result is empty if an earlier call already returned enough blocks for this window.
+        The result is empty if an earlier call already returned enough of the upcoming blocks.
         """
         window = self._current[0]
         if self._samples is not None or window in self._announced:

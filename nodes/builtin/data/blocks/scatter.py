@@ -86,7 +86,10 @@ class Scatter:
             self._spill(run)
 
     def groups(self) -> Iterator[tuple[Block, npt.NDArray[np.int64]]]:
-        """Yield all rows in groups, each with the order in which to take its rows."""
+        """Yield all added rows in groups that fit in memory, each with a random permutation.
+
+        The caller must apply the permutation to the group's rows to complete the shuffle.
+        """
         if not self._runs:
             for rows in self._buffer.drain():
                 yield rows, shuffle(0, SCATTER_STREAM, 0, len(rows))
@@ -108,7 +111,10 @@ class Scatter:
 
 
 class _Run:
-    """Rows on disk, which are read once, from the end."""
+    """A shuffled chunk of rows in temporary files, like a run of an external merge sort.
+
+    Rows are read from the end, so that the files can shrink as they are read.
+    """
 
     def __init__(self, path: Path, rows: Block, order: npt.NDArray[np.int64]) -> None:
         self.rows = self._left = len(rows)

@@ -173,7 +173,10 @@ class BlockStore:
         return content if content is not None else self._restore(info.hash)
 
     def _map(self, info: BlockInfo) -> bytes | mmap.mmap | None:
-        """Return a block's file; None if it is missing or damaged."""
+        """Return the content of a block's file, or None if the file is missing or damaged.
+
+        A large file is memory-mapped instead of being read.
+        """
         try:
             with self.path(info.hash).open("rb") as file:
                 status = os.fstat(file.fileno())

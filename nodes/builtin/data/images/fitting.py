@@ -123,7 +123,11 @@ def default_resize(image: ImageFormat, sources: Sequence[MediaFile]) -> Step:
 def fit_normalization(
     step: StepConfig, image: ImageFormat, sources: Sequence[MediaFile]
 ) -> ImageFormat:
-    """Return a format with the step's mean and std, or else the measured ones of each channel."""
+    """Return a copy of ``image`` that normalizes pixels by a mean and a standard deviation.
+
+    Both come from ``step`` if it sets them. Otherwise they are measured for each channel on a sample
+    of the files ``sources``.
+    """
     if step.mean is not None and step.std is not None:
         if len(step.mean) not in (1, image.channels):
             raise DataError(

@@ -137,7 +137,10 @@ def _skip_wrappers(names: Sequence[str], depth: int) -> int:
 
 
 def _group(names: Sequence[str], depth: int) -> dict[str, list[str]]:
-    """Group relative paths by their directory at a level, leaving out files above it."""
+    """Group relative file paths by the name of their directory at level ``depth``.
+
+    Files that are not nested that deeply are left out.
+    """
     groups = defaultdict(list)
     for name, label in _labels(names, depth).items():
         groups[label].append(name)

@@ -181,7 +181,7 @@ class ImageFormat(Section):
         return ", ".join(parts)
 
     def then(self, edit: ResizeImage | CropImage | FlipImage) -> ImageFormat:
-        """Return this format with one more edit."""
+        """Return a copy of this format that also applies ``edit``, after its other edits."""
         return self.model_copy(update={"edits": (*self.edits, edit)})
 
     def read(self, sources: Sequence[MediaFile]) -> tuple[npt.NDArray[Any], dict[int, str]]:

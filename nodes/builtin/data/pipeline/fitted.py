@@ -54,7 +54,7 @@ ID_KINDS: tuple[Kind, ...] = ("ids", "sparse features")
 
 
 class Drop(Operation):
-    """Removes a column that earlier steps read or made."""
+    """An operation that removes a column, so that the column does not become a feature."""
 
     accepts = get_args(Kind)
     type: Literal["drop"] = "drop"
@@ -118,7 +118,10 @@ def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
 
 
 class FittedStep(Section):
-    """One step of `data.pipeline`, or all default steps, fitted to their columns."""
+    """The operations that result from fitting one step of `data.pipeline` to its columns.
+
+    All default steps together also form one `FittedStep`.
+    """
 
     name: str
     operations: tuple[AnyOperation, ...]
@@ -233,7 +236,7 @@ class FittedPipeline(Section):
 
     @property
     def ids(self) -> IdSchema | None:
-        """The description of the ids; None unless the pipeline is `sparse`."""
+        """The schema of the ids that the pipeline produces for a sparse model; None for a dense one."""
         fixed = len(self._fields) == len(self.id_columns)
         return IdSchema(len(self._fields) if fixed else None) if self.sparse else None
 

@@ -49,7 +49,10 @@ _ALSO_SELECTED: dict[StepType, tuple[Kind, ...]] = {"tfidf": ("text",), "ids": (
 
 
 def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]:
-    """Return the columns among ``names`` that must stay text, for a cast or to build paths."""
+    """Return the columns among ``names`` that the file reader must not convert to numbers.
+
+    These are the columns that a step casts to a type, or inserts into the path of an image file.
+    """
     patterns = [
         pattern
         for step in steps
@@ -294,7 +297,10 @@ class _Fitter:
         self._read(inferred.input)
 
     def _read_for(self, name: str, step: StepConfig) -> None:
-        """Read a column as its inferred type if the step accepts that, else as the step needs."""
+        """Make a source column an input of the pipeline, with a type that ``step`` accepts.
+
+        The column keeps its inferred type if the step accepts that type, and is cast otherwise.
+        """
         fitter = FITTERS[step.type]
         wanted = "text" if fitter is text.TfIdf else fitter.accepts[0]
         kind = self._unread[name].input.kind
@@ -312,7 +318,7 @@ class _Fitter:
             self._read(self._cast(name, Step("cast", name, to=wanted)))
 
     def _cast(self, name: str, step: StepConfig) -> Input:
-        """Return how to read a column as the type ``step.to``."""
+        """Return an `Input` that reads the source column ``name`` as the type ``step.to``."""
         assert step.to is not None
         source = Input(name=name, kind=step.to)
         array = self._sample[name]

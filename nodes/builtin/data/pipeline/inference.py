@@ -80,7 +80,7 @@ class InferredType:
 
     @property
     def is_plain_identifier(self) -> bool:
-        """True if the column is left out as an identifier, and its remark says nothing else."""
+        """True if the only remark about the column is that training omits it as an identifier."""
         return self.remark.startswith(_IDENTIFIER)
 
 

@@ -125,7 +125,10 @@ class Input(Section):
         )
 
     def _check_exact(self, ids: pa.Array, rows: Ints, report: ValueCounts) -> None:
-        """Reject floats that may stand for several integers, since those ids would collide."""
+        """Reject the rows whose id is a float that is too large to represent an integer exactly.
+
+        Different ids may have been rounded to the same float, and could no longer be told apart.
+        """
         if pa.types.is_floating(ids.type):
             values = cells.to_doubles(ids)
             if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
@@ -133,7 +136,10 @@ class Input(Section):
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
     def _read_codes(self, strings: pa.Array, report: ValueCounts) -> pa.Array:
-        """Parse numeric codes exactly. If a code is too long for that, the column stays strings."""
+        """Parse strings that are numeric category codes, such as product numbers, without rounding.
+
+        If any code has too many digits to be parsed exactly, all codes are returned as strings.
+        """
         if (numbers := cells.exact_numbers(strings)) is not None:
             return numbers
         self._read_numbers(strings, report)  # this rejects words
@@ -169,7 +175,11 @@ class Input(Section):
     def _expand(
         self, parsed: Doubles, strings: Strings, expected: str, report: ValueCounts
     ) -> Doubles:
-        """Return the parsed dictionary values by row, and reject the cells that did not parse."""
+        """Return each row's number, given the number ``parsed`` from each string of the dictionary.
+
+        ``strings`` is dictionary-encoded. Rows whose string is not missing but could not be parsed
+        are rejected as invalid.
+        """
         if np.isnan(parsed).any():
             bad = (np.isnan(parsed) & ~cells.missing_tokens(strings.dictionary))[strings.codes]
             if bad.any():

@@ -65,7 +65,10 @@ class Strings:
         return self.dictionary.take(self.codes)
 
     def distinct(self) -> Strings:
-        """Return the same strings with a dictionary in which no value repeats."""
+        """Return an equal column whose Arrow dictionary encoding lists each string only once.
+
+        In the result, two rows have the same code exactly if they have the same string.
+        """
         merged = Strings.encode(self.dictionary)
         return Strings(merged.codes[self.codes], merged.dictionary)
 
@@ -113,17 +116,20 @@ class Ragged:
         indices: npt.NDArray[np.integer],
         values: npt.NDArray[np.floating],
     ) -> Ragged:
-        """Build from entries that are sorted by their row; ``rows`` [entries] is only counted."""
+        """Build sparse rows from the row number, the index and the value of each entry.
+
+        The entries must already be sorted by row number.
+        """
         return cls(offsets(np.bincount(rows, minlength=row_count)), indices, values)
 
     @classmethod
     def single(cls, indices: npt.NDArray[np.integer]) -> Ragged:
-        """Build rows with a 1 at ``indices`` [rows]."""
+        """Build sparse rows in which row i has one entry, with index ``indices[i]`` and value 1."""
         return cls(np.arange(len(indices) + 1), indices, np.ones(len(indices), np.float32))
 
     @classmethod
     def one_hot(cls, indices: npt.NDArray[np.integer]) -> Ragged:
-        """Build rows with a 1 at ``indices`` [rows]; a negative index gives an empty row."""
+        """Build one-hot rows: row i has a 1 at ``indices[i]``, or no entry if that is negative."""
         known = indices >= 0
         if known.all():
             return cls.single(indices)
@@ -155,7 +161,7 @@ class Images:
 
     @property
     def present(self) -> list[str | bytes]:
-        """The sources that are not missing."""
+        """The path or the file content of each row that has an image or a video."""
         return [source for source in self.sources if source is not None]
 
 
@@ -231,7 +237,10 @@ class ValueCounts:
                 self.examples.setdefault((event, column), example)
 
     def reject(self, column: str, rows: Ints, problem: str) -> None:
-        """Raise `CellError` if strict; ``problem`` describes the first row, as in "is 'x', not …"."""
+        """Report invalid cells in a column: raise `CellError` if `strict`, and otherwise count them.
+
+        ``problem`` describes the cell in the first of ``rows``, as in "is 'x', not a number".
+        """
         if self.strict:
             raise CellError(column, rows, problem)
         self.count("invalid", column, len(rows))
@@ -253,7 +262,11 @@ class ValueCounts:
 
 
 def _merge_date_parts(counts: dict[str, int]) -> dict[str, int]:
-    """Count the rows without a date once, under its name, instead of once for each of its parts."""
+    """Merge the missing-value counts of a date's parts into one count for the date column.
+
+    A missing date also makes its month, weekday and other parts missing. Without merging, the report
+    would list the same rows once for each part.
+    """
     merged = {}
     for name, rows in counts.items():
         date = name.rpartition(":")[0]

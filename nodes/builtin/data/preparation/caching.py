@@ -116,7 +116,10 @@ def _identify_entries(directory: str) -> str | None:
 
 
 def _describe(path: str, ancestors: set[tuple[int, int]]) -> Iterator[str]:
-    """Yield a line for a file, or for each file under a directory, following symbolic links."""
+    """Yield a line with the path, size and timestamps of a file, or of each file in a directory.
+
+    The caller hashes these lines to detect changes. Symbolic links are followed.
+    """
     try:
         status = os.stat(path)
     except OSError as error:  # such as a broken link, which a reader may skip
@@ -137,7 +140,10 @@ def _code_version() -> str | None:
 
 
 def _find(cache: Cache, key: str) -> Dataset | None:
-    """Return the dataset that is stored under ``key`` if it is intact, and repeat its notes."""
+    """Return the dataset that is cached under ``key``, or None if it is absent, stale or damaged.
+
+    The messages that were printed when the dataset was prepared are printed again.
+    """
     found = cache.recall(key)
     if found is None:
         return None
@@ -156,7 +162,10 @@ def _find(cache: Cache, key: str) -> Dataset | None:
 
 
 class _Rebuild:
-    """A `Fetch` that prepares the source again, which rewrites every block in ``directory``."""
+    """A `Fetch` callback that restores a missing or damaged block by preparing the data again.
+
+    Preparing the data rewrites every block in ``directory``.
+    """
 
     def __init__(self, name: str, directory: Path, prepare: Callable[[], Dataset]) -> None:
         self._name, self._directory, self._prepare = name, directory, prepare

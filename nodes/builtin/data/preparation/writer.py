@@ -200,7 +200,10 @@ class BlockWriter:
             raise ValueError(f"{self._name}: the rows' ids do not fit {expected}")
 
     def _wait(self, backlog: int = 0) -> None:
-        """Wait until less than ``backlog`` bytes remain to be added, and raise any failure."""
+        """Wait until fewer than ``backlog`` bytes of rows are queued for the background thread.
+
+        An error that occurred on that thread is raised here.
+        """
         pending = self._pending
         while pending and (pending[0][0].done() or sum(size for _, size in pending) >= backlog):
             pending.popleft()[0].result()
@@ -316,7 +319,7 @@ class BlockWriter:
 
 
 def _stored(x: Encoded) -> Encoded:
-    """Convert sparse features to their stored types, and drop them if there are none."""
+    """Cast the sparse part of ``x`` to the dtypes of a block file, or omit it if its width is 0."""
     if x.sparse is None or x.sparse.width == 0:
         return Encoded(x.dense)
     indices: npt.NDArray[Any] = x.sparse.indices.astype(

@@ -88,7 +88,10 @@ def _by_column(pipeline: FittedPipeline) -> dict[str, tuple[Input, list[Operatio
 
 
 def _fits(source: Input, operations: list[Operation], column: pa.ChunkedArray) -> bool:
-    """Return False if operations would clip or reject much of a column, as after a change of unit."""
+    """Return True if a trained model's preprocessing ``operations`` still suit a new ``column``.
+
+    They do not if they would clip or reject many of its values, as after a change of unit.
+    """
     if source.kind == "image":  # any image can be decoded and resized as before
         return True
     report = ValueCounts(strict=False)

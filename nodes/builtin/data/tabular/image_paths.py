@@ -47,7 +47,11 @@ class ImagePaths:
         return rows
 
     def find_columns(self, sample: pa.Table, steps: Sequence[StepConfig]) -> dict[str, str]:
-        """Return the template of each column that a step decodes, or that names existing images."""
+        """Find the columns that refer to image files, and return the path template of each by name.
+
+        A template such as "photos/{}.jpg" turns a cell into a path. A column qualifies if its first
+        step is an image step, or if it has no step and its cells name existing image files.
+        """
         templates = {}
         for name in sample.column_names:
             step = first_step(name, steps)

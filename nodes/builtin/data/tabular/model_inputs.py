@@ -107,7 +107,10 @@ def read_as_trained(
 
 
 def _unnamed_numbers(features: int) -> TabularSchema:
-    """Describe tabular data that has the rows of an array, followed by their labels."""
+    """Return a schema for reading a headerless file as input to a model trained on arrays.
+
+    The first ``features`` columns are the features, and the last column is the label.
+    """
     names = tuple(map(str, range(features + 1)))
     return TabularSchema("", names[:-1], names, names[-1], named=False)
 

@@ -84,7 +84,10 @@ class TabularSource(Source):
 
 
 def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[Any, InputOptions]:
-    """Return rows, or a pair ``(x, y)``, as named columns, and options that name any label column."""
+    """Convert in-memory input, such as a list of rows or a pair ``(x, y)``, to named columns.
+
+    The options are returned too. For a pair, their ``label`` names the column that holds ``y``.
+    """
     x, y = data if options.labeled and not is_frame(data) else (data, None)
     if isinstance(x, Mapping) and not known.named:
         raise DataError("the model was trained without column names: pass an array of rows")

@@ -67,7 +67,7 @@ class Query:
 
     @property
     def parts(self) -> Sequence[Query]:
-        """A list of only this query, which is its own single part."""
+        """The readers of the data's parts. A query's result has one part, so this is ``[self]``."""
         return [self]
 
     @property

@@ -86,7 +86,7 @@ def _to_numbers(column: pa.Array) -> Doubles | None:
 
 
 def _is_nearly_numbers(column: pa.Array) -> bool:
-    """Return True for many distinct strings that the pipeline would read as numbers."""
+    """Return True if a column of strings has many distinct values, and nearly all are numbers."""
     many = pa.types.is_string(column.type) and pc.count_distinct(column).as_py() > FEW_VALUES
     return bool(many and infer_column("y", column).input.kind == "number")
 

@@ -217,7 +217,11 @@ class _TrainingRows:
         )
 
     def describe(self, source: TabularData, pipeline: FittedPipeline) -> Schema:
-        """Return the schema of the encoded rows; ``source`` is the data with all its columns."""
+        """Return the schema that is stored with the model: its features, labels and preprocessing.
+
+        This object holds only the feature and label columns. ``source`` is the original data, from
+        which the schema also gets the names of the columns that training does not use.
+        """
         config, target = self.config, self.target
         tabular = TabularSchema(
             pipeline=pipeline.to_json(),
@@ -287,7 +291,7 @@ class _TrainingRows:
     def _assigned(
         self, reader: RowReader, dense_width: int = 1
     ) -> Iterator[tuple[Chunk, Labels, npt.NDArray[np.uint8]]]:
-        """Yield the usable rows with their labels and their splits."""
+        """Yield chunks of valid rows, with each row's label and the split that it is assigned to."""
         splitter = self._splitter()
         for complete in reader.chunks(dense_width):
             chunk, y = reader.labels(complete)

@@ -1,4 +1,7 @@
-"""The driver that a shard starts for a stored run; its arguments are ``JOB --lifeline FD``."""
+"""The driver process that a shard starts to train a run that was submitted to the cluster.
+
+Its command-line arguments are ``JOB --lifeline FD``.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,10 @@ from paramserver.training import (
 
 
 class HostedRun:
-    """Trains a stored run in ``writer``'s directory, through the running ``peer``."""
+    """Acts as the driver of a run that is kept in the cluster's storage.
+
+    ``peer`` is already connected to the cluster, and ``writer`` provides the run's directory.
+    """
 
     def __init__(self, peer: Peer, writer: RunWriter) -> None:
         self._peer, self._writer = peer, writer
@@ -58,7 +64,7 @@ class HostedRun:
         self._running = False
 
     async def run(self) -> None:
-        """Drive the run until it ends, or until it needs another driver; see `StoredDriver.run`."""
+        """Train the run until it ends or another driver must take over; see `StoredDriver.run`."""
         session = self._session
         driver = StoredDriver(self._peer, self._writer, self._result, self._stop, session.waits_for)
         with session:
@@ -153,7 +159,10 @@ async def _drive(job: DriverJob, secret: bytes, join: str | None, directory: Pat
 
 
 def main(job_file: str, lifeline: int) -> int:
-    """Drive the run of a `DriverJob`, and return the exit code."""
+    """Act as the driver of the run that ``job_file`` describes, and return the exit code.
+
+    The file holds a `DriverJob`. The process exits if the shard that launched it dies.
+    """
     die_with_launcher(lifeline)
     with contextlib.suppress(OSError):  # if memory runs out, Linux kills this, not the shard
         Path("/proc/self/oom_score_adj").write_text("1000")

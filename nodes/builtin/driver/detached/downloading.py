@@ -20,7 +20,7 @@ def _header(run: str) -> bytes:
 
 
 def belongs_to(directory: Path, run: str) -> bool:
-    """Return True if a directory has the generated recipe file of this run."""
+    """Return True if ``directory`` holds a download of ``run``, judging by its recipe file."""
     with contextlib.suppress(OSError), (directory / RECIPE_FILE).open("rb") as file:
         return file.read(len(_header(run))) == _header(run)
     return False

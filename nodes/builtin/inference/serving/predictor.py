@@ -78,10 +78,11 @@ class Predictor:
         return description | ({"classes": self._classes} if self._classes else {})
 
     def predict(self, requests: Sequence[Rows]) -> list[Outcome]:
-        """Return the outcome of each request. Blocks.
+        """Return the predictions or the error of each request. This call blocks while it computes.
 
-        Requests whose values already have their columns' types share one pass. The general reader,
-        which costs milliseconds per call, parses each of the others, and words all errors.
+        Requests whose values already have the types that the model expects share one forward pass.
+        Every other request is parsed separately by the general data reader, which takes milliseconds
+        per call and produces all error messages.
         """
         outcomes: dict[int, Outcome] = {}
         plain = [index for index, rows in enumerate(requests) if self._is_plain(rows)]
@@ -134,7 +135,11 @@ class Predictor:
         return self._format(self._trained.postprocess(outputs))
 
     def _select_columns(self, rows: Rows) -> Rows:
-        """Check that each object has every column, since a misspelled name would be imputed."""
+        """Reduce rows that are JSON objects to the columns that the model reads.
+
+        An absent column raises `DataError`. Otherwise a misspelled name would silently be treated as
+        a missing value.
+        """
         tabular = self._tabular
         if tabular is None or not any(isinstance(row, dict) for row in rows):
             return rows

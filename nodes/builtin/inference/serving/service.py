@@ -139,7 +139,10 @@ class PredictionService:
         return web.json_response(outcome if rows is document else outcome[0])
 
     async def _read(self, request: web.BaseRequest, body: bytearray) -> None:
-        """Append a request's body to ``body``, and count it as pending."""
+        """Read a request's body into ``body``, enforcing the limits on its size and arrival time.
+
+        The bytes count toward `MAX_PENDING_BYTES`, the limit for all unanswered requests together.
+        """
         too_large = f"the body exceeds {MAX_BODY_BYTES >> 20} MiB: send fewer rows"
         if (request.content_length or 0) > MAX_BODY_BYTES:
             raise _Refusal(413, too_large)

@@ -176,7 +176,10 @@ class SelectSparse(Operation):
 def _search(
     indices: tuple[int, ...], entries: Ragged
 ) -> tuple[np.typing.NDArray[np.bool_], np.typing.NDArray[np.intp]]:
-    """Return a mask of the entries whose index is in the sorted ``indices``, and its position."""
+    """Look up the index of each sparse entry in the sorted tuple ``indices``.
+
+    The result is a mask of the entries that were found, and their positions in ``indices``.
+    """
     padded = np.array((*indices, 0), np.int64)
     found = np.searchsorted(padded[:-1], entries.indices)
     return (found < len(indices)) & (padded[found] == entries.indices), found

@@ -88,7 +88,11 @@ class Tokenize(Operation):
 
 
 def _expand(rows: Ints, wholes: Strings, counts: Ints, pieces: pa.Array) -> tuple[Ints, Strings]:
-    """Replace each string with its pieces: ``counts[i]`` consecutive ones for dictionary entry i."""
+    """Replace each string in ``wholes`` with its pieces, such as a text with its words.
+
+    ``pieces`` lists the pieces of all entries of the dictionary of ``wholes`` in order, and entry i
+    has ``counts[i]`` of them. The result is the row of each piece, and the pieces.
+    """
     repeats = counts[wholes.codes]
     starts = (np.cumsum(counts) - counts)[wholes.codes]
     strings = Strings.encode(pieces)

@@ -31,7 +31,10 @@ def connect() -> duckdb.DuckDBPyConnection:
 
 
 def connect_limited(memory: int) -> duckdb.DuckDBPyConnection:
-    """Connect to a shared database that has ``memory`` bytes, or up to twice as many, and no disk."""
+    """Connect to a shared DuckDB database that has a memory limit and cannot spill to disk.
+
+    The limit is ``memory`` bytes, rounded up to the next higher power of two.
+    """
     return _limited(1 << memory.bit_length()).cursor().execute("SET enable_progress_bar = false")
 
 

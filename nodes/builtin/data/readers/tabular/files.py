@@ -61,7 +61,7 @@ class Files:
 
     @property
     def files(self) -> Sequence[Files]:
-        """A list of only this object, since the rows depend on no other files."""
+        """The sets of files from which the rows are read, which here is just ``[self]``."""
         return [self]
 
     @cached_property

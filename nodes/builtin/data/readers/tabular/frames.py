@@ -67,7 +67,7 @@ class Frame:
 
     @property
     def parts(self) -> Sequence[Frame]:
-        """A list of only this frame, which is its own single part."""
+        """The readers of the data's parts. A data frame has one part, so this is ``[self]``."""
         return [self]
 
     def scan(

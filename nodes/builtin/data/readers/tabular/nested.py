@@ -39,7 +39,10 @@ class Leaf:
     type: Any
 
     def read(self, column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
-        """Return the values, given the top-level column. Those of a null object are null."""
+        """Extract this field's values from the top-level column that contains it.
+
+        The value is null in rows where an enclosing object is null.
+        """
         return pc.struct_field(column, list(self.indices[1:])) if self.indices[1:] else column
 
 

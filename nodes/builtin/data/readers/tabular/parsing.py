@@ -1,4 +1,4 @@
-"""Parses the parts of tabular data into a spool, and accounts for every row that is left out."""
+"""Parses the files of tabular data once, stores the rows for rereading, and counts skipped rows."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class ParsedRows:
 
     @property
     def schema(self) -> pa.Schema:
-        """The types of the columns. One that has no value at all is float64."""
+        """The Arrow types of the columns. A column without any values has the type float64."""
         return pa.schema({n: pa.float64() if t == pa.null() else t for n, t in self._types.items()})
 
     def report(self) -> None:
@@ -128,7 +128,7 @@ class ParsedRows:
             yield batch if batch.schema == schema else batch.cast(schema, safe=False)
 
     def sample(self, max_rows: int) -> pa.Table:
-        """Return all rows if they are few, and otherwise a uniform sample, always the same one."""
+        """Return a reproducible uniform sample of up to ``max_rows`` rows, or all if they are few."""
         first = next(self.batches())
         size = min(sample_size(len(first), first.nbytes, max_rows), self.rows)
         chosen = np.sort(np.random.default_rng(0).choice(self.rows, size, replace=False))
@@ -146,7 +146,7 @@ class ParsedRows:
         return f"{part.name}: {part.locate(row - self._starts[index])}"
 
     def close(self) -> None:
-        """Delete the spool."""
+        """Release the parsed rows, and delete their temporary file if there is one."""
         self._spool.close()
 
     def _reject(self, message: str) -> None:
@@ -207,5 +207,9 @@ MIN_SAMPLE_ROWS = 1000
 
 
 def sample_size(rows: int, nbytes: int, max_rows: int) -> int:
-    """Return how many rows a sample may have, if ``rows`` typical ones take ``nbytes``."""
+    """Return the number of rows to sample, so that the sample takes about `SAMPLE_BYTES`.
+
+    The size of a row is estimated from ``rows`` rows that take ``nbytes`` bytes. The result is raised
+    to `MIN_SAMPLE_ROWS`, and then limited to ``max_rows``.
+    """
     return min(max(SAMPLE_BYTES * rows // max(nbytes, 1), MIN_SAMPLE_ROWS), max_rows)

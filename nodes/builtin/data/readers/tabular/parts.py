@@ -47,7 +47,7 @@ class PartReader(Protocol):
 
     @property
     def name(self) -> str:
-        """What messages call it."""
+        """The name of this part in messages to the user."""
 
     @property
     def names(self) -> Sequence[str]:
@@ -55,7 +55,7 @@ class PartReader(Protocol):
 
     @property
     def named(self) -> bool:
-        """False for a file without a header."""
+        """True if the columns have names, which those of a file without a header do not."""
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]

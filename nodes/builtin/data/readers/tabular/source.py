@@ -26,7 +26,7 @@ class Origin(Protocol):
 
     @property
     def name(self) -> str:
-        """What messages call the data."""
+        """The name of the data in messages to the user."""
 
     @property
     def files(self) -> Sequence[Files]:
@@ -34,7 +34,10 @@ class Origin(Protocol):
 
     @property
     def parts(self) -> Sequence[PartReader | DataError]:
-        """The parts in order, with an error for each that cannot be opened; at least one can."""
+        """A reader for each part of the data, such as each file, in order.
+
+        A part that cannot be opened is represented by its error. At least one part is readable.
+        """
 
 
 class TabularData:
@@ -62,7 +65,7 @@ class TabularData:
 
     @property
     def named(self) -> bool:
-        """False for a file without a header."""
+        """True if the columns have names, which those of a file without a header do not."""
         return self._readable[0].named
 
     @property

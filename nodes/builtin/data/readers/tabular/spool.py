@@ -1,4 +1,4 @@
-"""Keeps parsed batches for further passes, in memory while they are few and then on disk."""
+"""Stores parsed batches so that they can be read again: in memory at first, and then on disk."""
 
 from __future__ import annotations
 

@@ -116,9 +116,10 @@ class CsvFile:
         return f"line {record.line}" if record is not None else f"row {row}"
 
     def _all_rows(self, reject: Reject, floats: Collection[str]) -> Iterator[pa.RecordBatch]:
-        """Parse the file in the fastest way, and continue in a slower one where that fails.
+        """Yield all rows of the file, falling back to a slower parsing method when one fails.
 
-        The ways are: with ``floats`` as numbers, with only strings, and as a rewritten copy.
+        The first method parses the columns ``floats`` as numbers. The second reads every column as
+        strings. The third parses a temporary copy of the file without its malformed rows.
         """
         done = 0
         if self._regular:
@@ -182,7 +183,10 @@ class CsvFile:
         }
 
     def _is_suspect(self, strings: pa.Array) -> bool:
-        """Return True if a cell has a NUL, or may consist of rows between two stray quotes."""
+        """Return True if DuckDB may have misread a column, so that the file needs careful parsing.
+
+        The signs are a NUL character, or a cell that looks like several rows joined by stray quotes.
+        """
         data = strings.buffers()[2] if pa.types.is_string(strings.type) else None
         if data is None or not data.size or np.frombuffer(data, np.uint8).min() > ord("\r"):
             return False

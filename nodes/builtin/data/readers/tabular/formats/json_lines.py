@@ -72,7 +72,7 @@ class JsonLinesFile:
         return database.coalesce(batch for result in results for batch in result.to_batches())
 
     def locate(self, row: int) -> str:
-        """Return a row's line."""
+        """Return "line N" for the row with this zero-based index, for use in messages."""
         return find_line((lines for lines, _ in self._query("SELECT 1", lambda _: None)), row)
 
     def _query(self, query: str, reject: Reject) -> Iterator[tuple[LineNumbers, pa.Table]]:

@@ -41,7 +41,7 @@ class LibsvmFile:
         return database.coalesce(batch for _, batch in self._batches(reject))
 
     def locate(self, row: int) -> str:
-        """Return a row's line."""
+        """Return "line N" for the row with this zero-based index, for use in messages."""
         return find_line((numbers for numbers, _ in self._batches(lambda _: None)), row)
 
     def _batches(self, reject: Reject) -> Iterator[tuple[LineNumbers, pa.RecordBatch]]:

@@ -65,7 +65,10 @@ def read_records(chunks: Iterable[str], dialect: CsvDialect) -> Iterator[Record]
 
 
 def _look_ahead(ahead: deque[str], lines: Iterator[str]) -> Iterator[str]:
-    """Yield the coming lines, keeping them in ``ahead``."""
+    """Yield the lines in the buffer ``ahead``, and then new ``lines``, which are buffered too.
+
+    The caller can thus inspect upcoming lines without consuming them.
+    """
     yield from ahead
     for line in lines:
         ahead.append(line)
