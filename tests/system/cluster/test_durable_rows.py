@@ -71,7 +71,7 @@ async def test_a_sparse_table_continues_exactly_on_another_number_of_shards(
         saved = await table.pull(IDS)
         await push(table, 12, 16, steps=steps)
         expected = await table.pull(IDS)
-        await until(lambda: not any(s.rows and s.rows.pins for s in cluster.slices()))
+        await until(lambda: not any(s.rows and s.rows.snapshots for s in cluster.slices()))
     assert 50 < np.count_nonzero(saved[:, 0]) < 550
     async with durable(tmp_path, 2) as (cluster, client):
         table = await client.open_sparse_table("t")

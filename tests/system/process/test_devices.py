@@ -54,7 +54,7 @@ def test_native_target_failure_shows_the_compiler_error(tmp_path: Path) -> None:
         XDG_CACHE_HOME=str(tmp_path),
     )
     assert done.returncode == 3, done.stderr
-    (line,) = [line for line in done.stderr.splitlines() if line.startswith("node:")]
+    (line,) = [line for line in done.stderr.splitlines() if line.startswith("paramserver:")]
     assert "no OpenCL device works" in line
     assert "error: unknown target CPU 'generic'" in line
     assert "pip install" in line
@@ -66,7 +66,7 @@ def test_missing_device_is_a_one_line_error_with_code_3(tmp_path: Path) -> None:
     if any(info.platform != POCL for info in devices()):
         pytest.skip("this host has a device beside PoCL's")
     assert done.returncode == 3, done.stderr
-    lines = [line for line in done.stderr.splitlines() if line.startswith("node:")]
+    lines = [line for line in done.stderr.splitlines() if line.startswith("paramserver:")]
     assert len(lines) == 1
     assert "install" in lines[0]
     assert not (tmp_path / "runs").exists() or not list((tmp_path / "runs").iterdir())

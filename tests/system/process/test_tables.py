@@ -48,6 +48,7 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
             "rows": {},
             "slices": 1,
             "replicas": 1,
+            "target_replicas": 2,
             "checkpoint_age": None,
             "peers": [{"name": "shard", "address": address, "slices": 1, "backups": 0}],
         }
