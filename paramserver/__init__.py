@@ -3,6 +3,23 @@
 Train the built-in models with `train`, `search`, `evaluate` and `load`, or bring your own gradients
 with `connect` or `connect_sync`. Each name is imported on first use, so ``import paramserver`` is fast
 and imports neither numpy nor pyopencl.
+
+This package is the parameter server, and the part of training that knows no model. The workers that
+compute gradients are in `nodes`. Each subpackage below may import only those that follow it.
+
+- `cli`: the command framework, and the commands that operate a cluster.
+- `peer`: one process of a cluster, and the launchers that start such processes. Start reading at
+  `peer.peer`, which assembles all other parts.
+- `monitor`: status, health, progress, diagnostics and the cost model.
+- `training`: the driver and the workers of a run.
+- `checkpoint`: checkpoints of runs and of tables, and the storage that holds them.
+- `client`: the handles with which programs pull weights and push gradients.
+- `scheduler`: assigns a run's examples to its workers.
+- `shard`: stores slices of tables, applies updates to them, and replicates them.
+- `cluster`: membership, the leader, and the map of which peers hold which slices.
+- `rpc`: requests and replies between processes.
+- `config`: a peer's configuration, and the specifications of tables and runs.
+- `base`: helpers that know nothing of a parameter server.
 """
 
 import importlib

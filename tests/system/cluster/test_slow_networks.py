@@ -193,7 +193,7 @@ async def test_diloco_stops_early_and_restores_the_weights_that_it_validated(
 async def test_diloco_goes_on_without_a_worker_that_hangs(tmp_path: Path) -> None:
     recipe = recipe_of(
         mode="diloco",
-        train={**TRAIN, "local_steps": 20, "compression": "int4"},
+        train={**TRAIN, "epochs": 12, "local_steps": 20, "compression": "int4"},
         diloco={"grace": 0.01},
         data={"source": "digits", "validation": 0.1},
         model={"layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]},
@@ -212,7 +212,7 @@ async def test_diloco_goes_on_without_a_worker_that_hangs(tmp_path: Path) -> Non
     wrap = dict.fromkeys(("peer-0", "peer-1"), together.wrap)
     wrap["worker-2"] = lambda compute: Wrapped(together.wrap(compute), hang, lambda: None)
     result, _ = await train(recipe, tmp_path, both=2, workers=1, wrap=wrap, progress=progress)
-    assert (result.status, result.examples) == ("done", 6 * plan_of(recipe).task.dataset.examples)
+    assert (result.status, result.examples) == ("done", 12 * plan_of(recipe).task.dataset.examples)
     assert result.accuracy is not None
     assert result.accuracy > 0.8
 
