@@ -57,7 +57,10 @@ def run(
         given.check_shards(config)
 
         def show(line: Line) -> None:
-            """Keep the script's streams apart, except that stdout is reserved with ``--json``."""
+            """Print a line of the script's output to the stream that the script wrote it to.
+
+            With ``--json``, all lines go to stderr, because stdout is reserved for the result.
+            """
             to_stdout = line.stream == "stdout" and not given.json_
             if to_stdout or given.progress is ProgressMode.NONE:
                 with contextlib.suppress(OSError, ValueError):

@@ -127,7 +127,10 @@ class Foreground:
     def open_run(
         self, output: Path | None, resume: Path | None
     ) -> tuple[Path | RemoteOutput | None, Checkpoint | None]:
-        """Return the output and the checkpoint for a session. A resumed run keeps its name."""
+        """Open the run's output location, and return it with the checkpoint to resume from, if any.
+
+        A resumed run keeps the name that is recorded in its checkpoint.
+        """
         from nodes.run import open_run
 
         with interruptible():

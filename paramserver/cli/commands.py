@@ -111,7 +111,10 @@ class _Command(TyperCommand):
 
 
 class _Group(TyperGroup):
-    """Lists placeholders in its help, and loads the real subcommand when it is invoked."""
+    """A command group that imports a subcommand only when the user invokes it.
+
+    Its help lists placeholder commands, which have only a name and a summary.
+    """
 
     def __init__(self, name: str, group: Group) -> None:
         self._group = group

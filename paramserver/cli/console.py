@@ -153,9 +153,9 @@ def _usage_text(error: BaseException) -> str:
 
 
 def _key_hint(context: Any, option: str) -> str:
-    """Return a hint to use ``--set`` if the unknown ``option`` is named like a key, or else "".
+    """Suggest ``--set`` for an unknown option that is named like a configuration key.
 
-    Only the keys that appear in the command's examples are considered.
+    Only the keys in the command's examples are considered. If none matches, return "".
     """
     keys = re.findall(r"--set ([\w.]+)=", context.command.epilog or "")
     hints = {f"--{key.rpartition('.')[2]}": f" (use --set {key}=VALUE)" for key in keys}

@@ -138,7 +138,7 @@ class PeerOptions(ClusterOptions):
 
     @property
     def launched(self) -> bool:
-        """True if a launcher started this peer, and names its cluster."""
+        """True if a launcher started this peer. The launcher then supplies the cluster to join."""
         return self.lifeline is not None or self.bootstrap is not None
 
     def flags(self) -> dict[str, object]:

@@ -112,7 +112,11 @@ async def _serve(
     lifeline: int | None,
     embedded: bool,
 ) -> Signals:
-    """Run a peer until a signal, the lifeline or ``monitor`` ends it; return the signal handler."""
+    """Run a peer until it is told to stop, and return the handler that recorded any signal.
+
+    The peer stops on a signal, when its launcher closes the ``lifeline`` pipe, or when ``monitor``
+    returns.
+    """
     stop = asyncio.Event()
 
     def leave(reason: str) -> None:

@@ -60,7 +60,10 @@ def status(
 
 
 async def _add_state(client: Operator, run: ListedRun) -> None:
-    """Add a run's progress, or the error of its scheduler, which must not hide the other runs."""
+    """Ask a run's scheduler for the run's progress, and store it in ``run``.
+
+    A failure is stored in ``run`` instead of being raised, so that the other runs are still shown.
+    """
     try:
         run["state"] = await client.state(run["name"])
     except RequestFailed as error:

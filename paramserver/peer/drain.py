@@ -86,7 +86,7 @@ class Drain:
     _role_has_left: bool = field(default=False, init=False)
 
     async def serve(self) -> None:
-        """Wait for an operator's request, then let this peer's role finish its work."""
+        """Wait until an operator asks to drain this peer, then let its worker finish its step."""
         await self._requested.wait()
         log.info("draining on request: this peer gets no slices or work until it is restarted")
         if self.role is not None:
@@ -95,7 +95,10 @@ class Drain:
 
     @handles(DrainPeer)
     async def _drain(self, request: Request[DrainPeer]) -> Response:
-        """Mark this peer as leaving, so that the leader replaces it, and report what is left."""
+        """Handle a `DrainPeer` request, and reply with the slices and work that this peer still has.
+
+        The peer is marked as leaving, so that the leader moves its replicas to other shards.
+        """
         name, mine = self.me.name, self.coordinator.members.own_info
         if mine is None or (request.message.name, request.message.incarnation) != self.me:
             raise NotReady(f"{request.message.name} has restarted or is starting: drain it again")

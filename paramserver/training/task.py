@@ -111,7 +111,10 @@ class StepResult:
     learning_rate: float | None = None
 
     def __add__(self, other: StepResult) -> StepResult:
-        """Return the combined result of both minibatches: examples, sums, weight and last rate."""
+        """Combine the results of two minibatches.
+
+        Example counts, metric sums and loss weights are added. The learning rate is that of ``other``.
+        """
         sums = dict(self.sums)
         for name, value in other.sums.items():
             sums[name] = sums.get(name, 0.0) + value
@@ -191,7 +194,10 @@ class LocalSteps(NamedTuple):
 
 @runtime_checkable
 class LocalCompute(Protocol):
-    """The method that a `Compute` needs for local steps, which all modes except "gradient" take."""
+    """A `Compute` that can take optimizer steps on the worker's own copy of the weights.
+
+    Every training mode except "gradient" requires this method.
+    """
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Take one optimizer step per minibatch, and write what `RunSpec.mode` asks for.
@@ -295,7 +301,10 @@ class DeviceCompute(Protocol):
     """A `Compute` whose OpenCL device can compress updates. Other workers compress with NumPy."""
 
     def codec_runner(self) -> CodecRunner:
-        """Return a runner for the device; called on the event loop, so it must not block."""
+        """Return the `CodecRunner` that compresses updates on this device.
+
+        This method is called on the event loop, so it must not block.
+        """
 
 
 class BlobFetcher(Protocol):

@@ -83,7 +83,9 @@ def set_value(
 
 
 def _parse_setting(key: str, text: str) -> bool | int | float:
-    """Return whether a worker is enabled, a batch size or a learning rate, depending on ``key``.
+    """Parse the value of a setting that ``runs set`` changes during a run.
+
+    Depending on ``key``, the value is a batch size, a learning rate, or whether a worker is enabled.
 
     Raises:
         UserError: The key cannot be set during a run, or the value is invalid.
@@ -152,7 +154,10 @@ async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
 async def _stop_attached(
     runs: StoredRuns, target: ClusterTarget, run: str, found: Found
 ) -> Outcome:
-    """Stop a run that no shard drives."""
+    """Stop a run whose driver is the process that submitted it, and return what happened.
+
+    A run that has no driver is discarded, and a queued run is taken out of the queue.
+    """
     records, reason = runs.coordinator.records, "`paramserver runs stop`"
     state, document, spec, driven = found
     if document is None or spec is None:

@@ -66,7 +66,10 @@ async def _require_stored(runs: StoredRuns, run: str) -> None:
 async def _show_logs(
     runs: StoredRuns, run: str, write: Callable[[str], None], *, follow: bool
 ) -> None:
-    """Pass each complete line of the drivers' output to ``write`` once, in the order of the tenures."""
+    """Download the output of a detached run's drivers, and pass it to ``write`` line by line.
+
+    The output of earlier drivers comes first. With ``follow``, continue until the run ends.
+    """
     shown: dict[str, int] = {}
 
     async def show_new(files: Mapping[str, Sequence[Part]]) -> None:

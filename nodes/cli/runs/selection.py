@@ -1,4 +1,4 @@
-"""Finds the run that a subcommand of ``paramserver runs`` is about, and what its cluster knows."""
+"""Resolves the run that a ``paramserver runs`` subcommand names, and reads its state."""
 
 from __future__ import annotations
 

@@ -27,7 +27,10 @@ By then, TCP's slow start no longer distorts the rate.
 
 @cache
 def _zeros() -> memoryview:
-    """Return the buffer that all replies share, so that unread ones take no memory."""
+    """Return the buffer of zeros that is sent as the payload of every `BytesReply`.
+
+    All replies share it, so replies that a client does not read take no additional memory.
+    """
     return memoryview(bytes(MAX_REPLY_BYTES))
 
 

@@ -63,7 +63,11 @@ class EventLog:
             self._file = None
 
     def __call__(self, event: Event) -> None:
-        """Log an event. Journal events are written when their progress event brings the status."""
+        """Write an event to the log file.
+
+        Events from the scheduler's journal are held back until the next progress event, because they
+        are logged with the run's status, which that event carries.
+        """
         now = self._clock()
         if event["kind"] == "progress":
             self._run = run = event["run"]

@@ -59,7 +59,7 @@ class EventLines:
         self._written_at: float | None = None
 
     def __call__(self, event: Event) -> None:
-        """Write the lines that `event` makes due."""
+        """Write the message of `event`, or queue an epoch's summary until it can be written."""
         pending = self._pending
         match event["kind"]:
             case "epoch":
@@ -150,6 +150,6 @@ def format_epoch_end(end: EpochEnd) -> str:
 
 
 def format_shares(time: TimeDocument) -> list[str]:
-    """Return the share of each use, such as ["70 % compute", "25 % network", "5 % waiting"]."""
+    """Format how the time was spent, as in ["70 % compute", "25 % network", "5 % waiting"]."""
     total = time["compute"] + time["network"] + time["waiting"] or 1.0
     return [f"{100 * time[use] / total:.0f} % {use}" for use in ("compute", "network", "waiting")]

@@ -64,7 +64,7 @@ class ProgressLines(ProgressDisplay):
         self._peak_workers = 0
 
     def __call__(self, event: Event) -> None:
-        """Print the lines that `event` makes due."""
+        """Update the display with `event`, and print any progress lines that are now due."""
         run = event["run"] if event["kind"] == "progress" else None
         if run is not None and is_training(run) and run["steps"]:
             if len(run["workers"]) > self._peak_workers:

@@ -182,7 +182,10 @@ class _Assessment:
             yield _Finding("peer_unreachable", f"peer {member.name}", text, (member.name,))
 
     def _replication(self) -> Iterator[_Finding]:
-        """Yield a finding for each table whose worst chain lacks replicas, and for each scheduler."""
+        """Yield a finding for each table and each run's scheduler that has too few live replicas.
+
+        A table is judged by its replication chain with the fewest live members.
+        """
         cluster_map = self._view.map
         worst: dict[ChainOwner, tuple[int, Chain]] = {}
         for chain in cluster_map.chains:
@@ -218,7 +221,10 @@ class _Assessment:
         return "; ".join(causes), tuple(member.name for member in members)
 
     def _explain_shortfall(self, chain: Chain) -> tuple[str, tuple[str, ...]] | None:
-        """Return why a chain has too few replicas, and who is the cause; None if that is intended."""
+        """Explain why a chain has too few replicas, and name the peers that are the cause.
+
+        Return None if a run started this cluster and asked for so few shards.
+        """
         view, joining = self._view, chain.joining
         if failed := [member for member in chain.members if not self._is_live(member)]:
             return self._explain_loss(failed)

@@ -43,7 +43,10 @@ class SparseTableDocument(TypedDict):
 def describe_rows(
     cluster_map: ClusterMap, table: str, reports: Mapping[str, ShardRows]
 ) -> dict[str, SparseTableDocument]:
-    """Describe the sparse tables of a table, by name, given each shard's report."""
+    """Return the row counts and memory use of each sparse table that belongs to ``table``.
+
+    The numbers are computed from ``reports``, which has the latest report of each shard.
+    """
     entry = cluster_map.tables[table]
     if not (sparse_tables := entry.spec.sparse_tables):
         return {}
@@ -96,7 +99,10 @@ def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
 
 
 def have_same_slices(one: Mapping[str, ShardRows], other: Mapping[str, ShardRows]) -> bool:
-    """Return True if two reports differ at most in their sizes."""
+    """Return True if both sets of shard reports cover the same numbers of slices.
+
+    The numbers of rows and bytes in the reports are not compared.
+    """
     return _slice_counts(one) == _slice_counts(other)
 
 

@@ -67,10 +67,11 @@ def _longest(*times: _Time) -> _Time:
 
 
 def _queued(transfers: _Time, delays: _Time, load: _Time, count: int) -> _Time:
-    """Return the period of ``count`` cycles of ``transfers`` and ``delays`` that share links.
+    """Estimate the duration of one cycle when ``count`` concurrent cycles share network links.
 
-    ``load`` is what they all put on the busiest link. The transfers wait for each other also before
-    that link is full (approximate mean value analysis: Schweitzer 1979).
+    A cycle consists of ``transfers``, which use the links, and ``delays``, which do not. ``load`` is
+    the time for which all cycles together occupy the busiest link. Transfers queue even before that
+    link is saturated, which is modeled by approximate mean value analysis (Schweitzer 1979).
     """
     sending, away = transfers.seconds, delays.seconds
     if not sending or not load.seconds:
@@ -149,7 +150,10 @@ def predict(spec: RunSpec, cluster: Cluster, link: Link, timings: Timings) -> Pr
 
 
 def is_predictable(spec: RunSpec) -> bool:
-    """Return False for sparse tables, solvers, and local steps in SSP or ASP other than DiLoCo's."""
+    """Return True if the cost model can predict the speed of this run.
+
+    The model does not cover sparse tables, solvers, or local steps in SSP and ASP (except DiLoCo).
+    """
     local = spec.mode not in ("gradient", "diloco") and spec.table.consistency != "bsp"
     return not (local or spec.table.rows or spec.uses_solver)
 
@@ -276,7 +280,10 @@ class _Costs:
         return _Pace(exchange, time, workers * compute, examples)
 
     def pauses(self) -> float:
-        """Return the seconds in which a run waits for exact weights: at its start, and to validate."""
+        """Estimate the total seconds for which training pauses while workers pull uncompressed weights.
+
+        Such pauses occur at the start of the run and before each validation.
+        """
         spec, exchange = self._spec, self._exchange
         pull = self._transfer() * (spec.table.size * ITEMSIZE / exchange.pulled) + self._trip
         pause = pull + self._trip * 2 * exchange.replicas + self._chain(0)
@@ -310,7 +317,10 @@ class _Costs:
         return _Time(replication=hops * self._hop, latency=self._hops * self._link.round_trip)
 
     def _shard_work(self, requests: int, pushes: int, *, shadows: int) -> _Time:
-        """Return a shard's CPU time for requests, for decoding pushes and for encoding ``shadows``."""
+        """Estimate a shard's CPU time to serve requests, decode pushes and compress pulls.
+
+        ``shadows`` is the number of times that the shard compresses its slices for pulls.
+        """
         exchange, codec = self._exchange, self._codec
         moved = self._shard_arrays * exchange.pulled * (1 + pushes / self._workers)
         moved += 2 * self._replication * self._link.rate
@@ -325,6 +335,9 @@ class _Costs:
         return requests * self._exchange.primaries * REQUEST_SECONDS + moved * BYTE_SECONDS
 
     def _background(self, shard: _Time) -> _Time:
-        """Return what a worker loses to work that runs beside its computation."""
+        """Estimate the time by which background work on its machine delays a worker's computation.
+
+        That work is decoding pulled weights, plus the CPU time ``shard`` if a shard shares the machine.
+        """
         work = _Time(codec=self._codec.decode) + shard * float(self._colocated)
         return work * self._timings.contention

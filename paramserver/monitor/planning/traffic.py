@@ -77,27 +77,30 @@ class Exchange:
 
     @property
     def primaries(self) -> int:
-        """The shards that are the primary of a slice."""
+        """The number of shards that are the primary of at least one slice."""
         return min(self.cluster.shards, self.slices)
 
     @property
     def replicas(self) -> int:
-        """The length of a chain."""
+        """The number of replicas of each slice."""
         return min(self.cluster.replicas, self.cluster.shards)
 
     @property
     def share(self) -> float:
-        """The fraction of the table on the largest primary."""
+        """The largest fraction of the table for which a single shard is the primary."""
         return math.ceil(self.slices / self.primaries) / self.slices
 
     @property
     def local_workers(self) -> int:
-        """The workers that are on a primary's machine, and reach its slices without the network."""
+        """The number of workers that run on the same machine as a primary."""
         return min(self.workers, self.primaries) if self.cluster.colocated else 0
 
     @property
     def links(self) -> int:
-        """The replication links; see `paramserver.cluster.leader.placement.place`."""
+        """The number of connections over which replicas forward updates to their successors.
+
+        The count follows the placement of `paramserver.cluster.leader.placement.place`.
+        """
         links, branches = 0, self.primaries
         for hop in range(1, self.replicas):
             branches *= min(BACKUP_FANOUT, self.cluster.shards - hop)
@@ -169,5 +172,5 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
 
 
 def total(costs: dict[str, Cost]) -> Cost:
-    """Return the sum of all components."""
+    """Return the total frames and bytes of all entries in ``costs``."""
     return Cost(*map(sum, zip(*costs.values(), strict=True)))

@@ -338,7 +338,11 @@ def _families(
     labels: Sequence[str],
     parts: Collection[tuple[Sequence[str], T]],
 ) -> Iterator[Metric]:
-    """Yield a family per spec, with the samples of each part under its values of ``labels``."""
+    """Yield a Prometheus metric family for each of ``specs`` that has any samples.
+
+    Each item of ``parts`` pairs the values of ``labels`` with the section of the status document from
+    which the samples are read.
+    """
     for spec in specs:
         kind = CounterMetricFamily if spec.name.endswith("_total") else GaugeMetricFamily
         family = kind(f"paramserver_{spec.name}", spec.help, labels=[*labels, *spec.labels])

@@ -127,7 +127,7 @@ def _table_lines(tables: Mapping[str, TableDocument]) -> list[str]:
 
 
 def _is_only_rows(table: TableDocument) -> bool:
-    """Return True for a library's sparse table, which has the name of its table."""
+    """Return True if a table has no dense weights and consists of exactly one sparse table."""
     return not table["size"] and len(table["rows"]) == 1
 
 
@@ -193,7 +193,7 @@ def _worker_problems(state: RunDocument) -> list[str]:
 
 
 def _checkpoint(age: float, *, saved: bool = True) -> str:
-    """Describe a checkpoint that is ``age`` seconds old, or for how long none was ``saved``."""
+    """Return "last checkpoint AGE ago", or "no checkpoint for AGE" if none has been ``saved``."""
     duration = format_age(age)
     return f"last checkpoint {duration} ago" if saved else f"no checkpoint for {duration}"
 

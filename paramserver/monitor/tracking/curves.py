@@ -26,7 +26,10 @@ class Points(NamedTuple):
 
 
 class Curves:
-    """Selects the points among the events of one run, in the order of the stream."""
+    """Extracts the metric values to plot, such as the loss, from the events of one run.
+
+    The events must be passed in the order in which they occurred.
+    """
 
     def __init__(self) -> None:
         self._epoch = 0

@@ -26,7 +26,10 @@ QUIET = {
 
 
 def _is_from_another_thread(_: logging.LogRecord) -> bool:
-    """Drop urllib3's line per retry on the tracker's thread, which has the writer's name."""
+    """Return False for log records from the thread that writes to MLflow.
+
+    This logging filter suppresses the warning that urllib3 logs for every retried request.
+    """
     return threading.current_thread().name != MlflowWriter.name
 
 

@@ -104,7 +104,10 @@ class BlobServer:
                     del handlers[FetchChunk]
 
     async def _wanted(self) -> list[Chunk]:
-        """Poll the relay until it replies. The driver itself decides when the run is lost."""
+        """Ask the relay which chunks workers are waiting for, and return those not yet being uploaded.
+
+        Failed requests are retried indefinitely, because the driver detects a lost run by other means.
+        """
         spec, backoff = self.spec, Backoff()
         while True:
             poll = AwaitWantedChunks(spec.name, [*self._uploading], self._progress)
@@ -146,7 +149,11 @@ class BlobServer:
             self._progress += size
 
     async def _read(self, chunk: Chunk) -> _Read:
-        """Read a chunk. The time that the task needs to rebuild its blob counts as progress."""
+        """Read a chunk of a blob on another thread.
+
+        The task may first have to rebuild the blob. Meanwhile, for up to `MAX_READ_SECONDS`, the
+        progress counter is advanced so that waiting workers do not time out.
+        """
         loop = asyncio.get_running_loop()
         async with self._reads:
             reading = loop.run_in_executor(None, self._read_file, chunk)

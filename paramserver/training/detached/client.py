@@ -146,7 +146,10 @@ class StoredRuns:
         return part
 
     async def release(self, state: RunState) -> None:
-        """Delete a run that its submitter has driven itself, unless a shard has taken it over."""
+        """Delete a run's files from the storage after the process that submitted it has finished it.
+
+        Nothing is deleted if a shard has started another driver for the run in the meantime.
+        """
         await self._request(ReleaseRun(state.run, state.tenure))
 
     async def states(self) -> list[RunState]:
@@ -166,7 +169,10 @@ class StoredRuns:
         await self._request(DeleteStoredRun(run))
 
     async def read_part(self, run: str, part: Part) -> bytearray:
-        """Return a verified part; raise `BlobUnavailable` if the run's driver has replaced it."""
+        """Download one piece of a run's file, and verify it against its hash.
+
+        Raises `BlobUnavailable` if the run's driver has replaced that piece.
+        """
         content = bytearray(part.size)
         await self._request(ReadPart(run, part), into=[memoryview(content)])
         verify(part, content, run)

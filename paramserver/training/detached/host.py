@@ -1,4 +1,8 @@
-"""A shard's part in stored runs: it serves them to clients, and drives those that have no driver."""
+"""Lets a shard host detached runs, whose files are kept in ``cluster.storage``.
+
+The shard answers clients' requests about these runs, and starts a driver process for each unfinished
+run that has no driver.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,10 @@ class DriverHost:
         self._changes.notify()
 
     async def run(self) -> None:
-        """Start drivers whenever runs need one, until cancelled; that ends the drivers too."""
+        """Start a driver for each detached run that needs one, until cancelled.
+
+        Cancellation also terminates the drivers that were started.
+        """
         unsubscribe = self._peer.coordinator.changes.subscribe(self._wake)
         try:
             async with self._group:
@@ -110,7 +117,7 @@ class DriverHost:
         self._errors = errors
 
     async def _check(self, run: StoredRun, ownerless: dict[tuple[str, int], float]) -> None:
-        """Close a run that has ended, or take it over if it has no driver."""
+        """Clean up after a detached run that has ended, or start a driver if the run has none."""
         peer, call = self._peer, self._calls.run
         if run.name in self._drivers:
             return None

@@ -34,14 +34,14 @@ class Part(NamedTuple):
 
 @message(216)
 class StoredStates:
-    """The reply to each of these requests: the states that it asked for or wrote, as JSON."""
+    """The reply to any request in this module, with the run states that it read or wrote as JSON."""
 
     states: list[str] = []  # noqa: RUF012
 
 
 @message(217)
 class PutInput(RequestMessage[StoredStates]):
-    """Store the body as a part of an input of a run that is about to be submitted."""
+    """Store the request's body as one piece of an input file, before its run is submitted."""
 
     run: RunName
     part: Part
@@ -71,7 +71,7 @@ class ReadStates(RequestMessage[StoredStates]):
 
 @message(220)
 class ReadPart(RequestMessage[StoredStates]):
-    """Read a part, which the reply has as its body.
+    """Read one piece (a `Part`) of a detached run's file. The reply's body is its content.
 
     The request fails with `BlobUnavailable` if the run's driver has replaced the part.
     """
@@ -89,7 +89,7 @@ class StopStoredRun(RequestMessage[StoredStates]):
 
 @message(222)
 class ReleaseRun(RequestMessage[StoredStates]):
-    """Delete a run that its submitter has driven to the end.
+    """Delete a run's files from the storage after the process that submitted it has finished it.
 
     The request has no effect if a shard has taken the run over in a later tenure than ``tenure``.
     """

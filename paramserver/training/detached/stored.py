@@ -64,7 +64,7 @@ Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
 
 
 class Index(FrozenModel):
-    """The parts of each file of a directory."""
+    """Maps the name of each file in a directory to the pieces (`Part`) in which it is stored."""
 
     files: dict[FileName, tuple[Part, ...]] = Field(default_factory=dict)
 
@@ -147,12 +147,12 @@ def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
 
 
 def part_of(content: bytes, tenure: int) -> Part:
-    """Return the part that a driver of ``tenure`` would store ``content`` as."""
+    """Return the `Part` that identifies ``content`` when the driver of ``tenure`` stores it."""
     return Part(tenure, content_hash(content), len(content))
 
 
 def verify(part: Part, content: bytes | bytearray | memoryview, run: str) -> None:
-    """Raise `BlobUnavailable` unless ``content`` is that of ``part``."""
+    """Raise `BlobUnavailable` if ``content`` does not match the hash that ``part`` records."""
     if len(content) != part.size or content_hash(content) != part.digest:
         raise BlobUnavailable(f"part {part.digest:.12} of run {run} is missing or damaged")
 
@@ -166,12 +166,12 @@ def already_training(run: str) -> UserError:
 
 
 def open_runs(storage: Directory) -> list[str]:
-    """Return the names of the runs that have not ended, or whose inputs are still there."""
+    """Return the names of the open runs: those that are unfinished, or not yet cleaned up."""
     return [key.split("/")[2] for key in storage.list(f"{ROOT}/open") if key.endswith("/0")]
 
 
 def recent_states(storage: Directory) -> list[RunState]:
-    """Return the states of the open and of the most recent runs, the oldest first."""
+    """Return the states of the unfinished runs and of the most recent runs, the oldest first."""
     tenures: dict[str, int] = {}
     for key in storage.list(f"{ROOT}/states"):
         if found := re.fullmatch(rf"{ROOT}/states/([^/]+)/([0-9]+)", key):
@@ -325,7 +325,10 @@ class StoredRun:
             self._slices.collect(state.tenure, step + 1, keep)
 
     def release(self, tenure: int) -> None:
-        """Delete a run that its submitter drove; raise `LockLost` if ``tenure`` has been replaced."""
+        """Delete the files of a run whose driver was the process that submitted it.
+
+        Raises `LockLost` if another driver has taken the run over since ``tenure``.
+        """
         if (state := self.claim(tenure + 1, Claim(owner=None))) is not None:
             self.write_state(state.updated(status="stopped"))
             self._delete_before(tenure + 1)
@@ -360,7 +363,10 @@ class StoredRun:
         return [*self._storage.list(self._key(folder))]
 
     def _delete_before(self, tenure: int) -> None:
-        """Delete everything but the claim of ``tenure``, unless a later tenure has begun."""
+        """Delete all files of the run except the record of who claimed ``tenure``.
+
+        Raises `LockLost` if another driver has begun a later tenure.
+        """
         for folder in FOLDERS:
             keys = [key for key in self._keys_in(folder) if key != self._key("tenures", tenure)]
             self.check_tenure(tenure)
@@ -382,7 +388,7 @@ class StoredRun:
         return content
 
     def read_index(self, state: RunState) -> dict[str, tuple[Part, ...]]:
-        """Return the parts of each file that a state refers to."""
+        """Return the run's output files as of ``state``, each with the pieces in which it is stored."""
         content = self.read_part(state.index) if state.index is not None else b"{}"
         return parse(Index, content, f"the index of run {self.name}").files
 

@@ -1,4 +1,4 @@
-"""The driver's side of a stored run: it works in a local directory, and copies that to the storage."""
+"""Copies the local directory of a detached run's driver to ``cluster.storage``, and restores it."""
 
 from __future__ import annotations
 
@@ -232,7 +232,7 @@ class StoredDriver:
         )
 
     async def _store(self, changes: Mapping[str, object], *, final: bool) -> None:
-        """Sync for the last time, and retry while the storage fails."""
+        """Upload the run's directory and state for the last time, with retries if that fails."""
         sync = partial(self.writer.sync, {**self._progress(), **changes}, final=final)
         for _ in range(round(STALL_TIMEOUT / SYNC_INTERVAL)):
             with contextlib.suppress(StorageFailed):

@@ -47,7 +47,11 @@ def pin_best(directory: Path, validation: object = None) -> None:
 
 
 def link_best(validation: object, directory: Path, target: Path) -> None:
-    """Link ``target`` to the run's current or pinned best model, whichever has this result."""
+    """Hard-link ``target`` to the model in ``directory`` that has the result ``validation``.
+
+    The candidates are the current best model and the earlier best model that was pinned for a
+    checkpoint in progress.
+    """
     _link_match(validation, [directory / BEST_FILE, directory / PINNED_FILE], target)
 
 

@@ -129,7 +129,7 @@ class Driver:
         self._arm_stop_timeout()
 
     def _behind_others(self) -> str | None:
-        """Describe what this run waits for, if it only waits because of other runs."""
+        """Describe what this run waits for if other runs are holding it up; otherwise return None."""
         cluster_map, name = self._peer.view.map, self._spec.name
         if name in cluster_map.runs:
             return STARVED if cluster_map.runs[name].starved else None

@@ -296,7 +296,10 @@ class RunSaver:
                 await self._loop.run_in_executor(None, shutil.rmtree, directory)
 
     async def _snapshot(self, rows: PinnedRows | None) -> Snapshot:
-        """Take a snapshot of the run; an interrupted solver contributes its best weights."""
+        """Take a snapshot of the run's table and scheduler state for a checkpoint.
+
+        If a solver was interrupted, its best weights replace the table's weights in the snapshot.
+        """
         await self._pin_best(None)
         snapshot = await self._checkpointer.take_snapshot(rows)
         await self._pin_best(_best_validation(snapshot.run))
@@ -332,7 +335,11 @@ class RunSaver:
         self._best_pass = pass_id
 
     async def _pull_best(self, step: int | None, rows: PinnedRows | None) -> Floats | None:
-        """Return the weights at ``step``, and pin the rows; None if the table is not at that step."""
+        """Pull the weights of ``step`` in order to save them as the best model.
+
+        If ``rows`` is given, the sparse tables are pinned at the same step. Return None if training has
+        already moved past that step.
+        """
         if rows is None:
             table = PulledTable(self._spec.table)
             if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):

@@ -107,7 +107,11 @@ class BspTrainer(Trainer):
         self.error: str | None = None
 
     def leave(self) -> None:
-        """Stop after the current step, once the steps that had early replies are committed."""
+        """Ask the training loop to stop after the current step.
+
+        If the shards acknowledged a step before it was replicated, the loop first waits until that step
+        is committed.
+        """
         self._leaving = True
         if not self._pushing:
             self._interrupt()
@@ -175,7 +179,10 @@ class BspTrainer(Trainer):
         return plan.first if self.spec.uses_solver else max(plan.first, self._committed)
 
     def _next_window(self) -> AssignedWindow | None:
-        """Advance to the next step that has work for this worker, and return its window."""
+        """Advance to this worker's next step, and return the window of the plan that contains it.
+
+        Return None if the plan has no further step, or if the worker is ready to leave.
+        """
         floor = self._floor(self._plan)
         # A failover may have undone a step that had an early reply, and only the push of the next step
         # would reveal that. If this worker is not going to send that push, it repeats the steps that it
@@ -238,7 +245,7 @@ class BspTrainer(Trainer):
     # One step
 
     async def _train_step(self, assigned: AssignedWindow) -> None:
-        """Make progress on the current step: get its weights, or compute and push."""
+        """Pull the weights of the current step if they are missing, or else compute and push."""
         step, (window, ranges), started = self._step, assigned, self._now()
         if self.prefetcher.iteration != step:
             await self._pull(step)
@@ -451,7 +458,10 @@ class BspTrainer(Trainer):
 
 
 def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
-    """Return the sum of two siblings, whose values have been added into those of ``left``."""
+    """Combine the partial gradient sums of two sibling nodes of the reduction tree.
+
+    The caller must already have added the dense values of ``right`` into those of ``left``.
+    """
     weight = None
     if left.weight is not None or right.weight is not None:
         first, second = (s.examples if s.weight is None else s.weight for s in (left, right))

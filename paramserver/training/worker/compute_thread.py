@@ -236,7 +236,7 @@ class ComputeThread:
         return checked(result, spec, f"microbatch {info.microbatch} of step {info.step}")
 
     async def verified(self, result: StepResult, update: Floats) -> StepResult:
-        """Return a result whose ``finite`` also covers ``update``, float32 [size].
+        """Return ``result``, marked as not finite if ``update`` (float32 [size]) has NaN or infinity.
 
         Each shard sees only its part of an update. If the check were left to the shards, those with
         a finite part would apply it.

@@ -325,7 +325,11 @@ class DilocoTrainer(Trainer):
                 pass
 
     async def _merge(self, session: _Session) -> None:
-        """Rebase the fragments whose result has arrived, keeping the steps taken since their push."""
+        """Merge the shared weights that have arrived from the shards into the local weights.
+
+        Each such fragment becomes the shared weights plus the local change since the fragment was
+        pushed.
+        """
 
         def rebase(whole: slice) -> None:
             self._weights.download(whole)
@@ -373,7 +377,7 @@ class DilocoTrainer(Trainer):
     # Reports
 
     def _wanted(self, session: _Session) -> int:
-        """Return the number of minibatches to ask for."""
+        """Return how many more minibatches to request from the scheduler; 0 if none are needed now."""
         left = sum((work.stop - work.start) / work.batch_size for work in session.ranges)
         # A worker may hold the unsynchronized assignments of two rounds, and the scheduler gives it at
         # most `MAX_RESERVED`. Each assignment must therefore be large enough.

@@ -56,14 +56,14 @@ class WeightPrefetcher:
         self._on_device = False
 
     def weights(self) -> Floats | None:
-        """Return the front weights, or None if they are unchanged since the last call."""
+        """Return the weights to compute with, or None if the device already has them."""
         if self._on_device:
             return None
         self._on_device = True
         return self.front.weights
 
     def upload_again(self) -> None:
-        """Make the next call of `weights` return them, because the device has released them."""
+        """Record that the device has released the weights, so that `weights` returns them again."""
         self._on_device = False
 
     # BSP
@@ -74,7 +74,10 @@ class WeightPrefetcher:
         return self._back
 
     async def pull_committed(self, step: int) -> bool:
-        """Bring the weights of a committed step to the front; return False if it has passed."""
+        """Pull the weights of a committed step into the buffer that the worker computes with.
+
+        Return False if the shards have already moved past that step.
+        """
         if self.iteration != step or self._is_approximate:
             await self._pull(step, exact=True)
             if self._back.is_at_step(step):
@@ -97,7 +100,7 @@ class WeightPrefetcher:
         self._prefetched = NO_WEIGHTS
 
     async def next(self, iteration: int) -> None:
-        """Wait for the weights of ``iteration``, and swap them to the front."""
+        """Wait for the weights of ``iteration``, and make them the weights to compute with."""
         if self._task is not None and self._prefetched == iteration:
             await self._task
         if self._prefetched != iteration:
@@ -107,7 +110,7 @@ class WeightPrefetcher:
         self.swap(iteration)
 
     async def pull_latest(self, *, exact: bool = True) -> None:
-        """Pull the latest weights to the front for evaluation, ignoring the staleness bound."""
+        """Pull the latest weights for an evaluation, ignoring the staleness bound."""
         self.stop()
         await self._pull(None, exact=exact)
         self.swap(EVAL_WEIGHTS, exact=exact)

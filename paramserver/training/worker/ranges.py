@@ -54,7 +54,7 @@ class Update(NamedTuple):
 
 
 def minibatches(work: TrainRange, first_step: int) -> Iterator[Minibatch]:
-    """Split an assigned range into pushes."""
+    """Split an assigned range of examples into minibatches, each of which results in one push."""
     for step, start in enumerate(range(work.start, work.stop, work.batch_size), first_step):
         yield Minibatch(work, Span(start, min(start + work.batch_size, work.stop)), step)
 
@@ -142,7 +142,10 @@ class RangeTrainer(Trainer):
         return not (isinstance(reply, Ack) and reply.revoked)
 
     async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> Update:
-        """Wait for a minibatch's weights, and compute its push into the buffer that is free."""
+        """Wait for the weights that a minibatch needs, and compute the update to push for it.
+
+        The update is written to a buffer that no push in flight is reading.
+        """
         (work, span, step), prefetcher = minibatch, self.prefetcher
         index = step % 2 if self._overlaps else 0
         if index not in self._buffers:

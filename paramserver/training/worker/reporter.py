@@ -74,7 +74,10 @@ class PendingReport:
     full_shard: str | None = None
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
-        """Add progress within an assignment, and the table's chain version after the push."""
+        """Record for the next report that the examples in ``done`` have been trained and pushed.
+
+        ``chain_version`` is the table's chain version after that push.
+        """
         self.chain_version = chain_version
         self.ranges.append(done)
 

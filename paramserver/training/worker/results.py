@@ -32,7 +32,7 @@ def _adapter() -> TypeAdapter[tuple[float | None, Ranges, Groups]]:
 
 
 def is_plain(result: StepResult) -> bool:
-    """Return True if a result has no weight, unused ranges or parameter groups."""
+    """Return True if a result sets none of the fields ``weight``, ``unused`` and ``groups``."""
     return result.weight is None and not result.unused and not result.groups
 
 

@@ -48,7 +48,10 @@ class _Participation:
     declined: bool = False
 
     def next_identity(self, peer: PeerId) -> PeerId:
-        """Return the peer's own identity for the first join, and a new incarnation afterwards."""
+        """Return the identity under which the worker joins the run.
+
+        The first join uses the peer's own identity. Each later join uses a new, higher incarnation.
+        """
         last = self.incarnation
         self.incarnation = peer.incarnation if last is None else max(time.time_ns(), last + 1)
         return PeerId(peer.name, self.incarnation)
@@ -165,7 +168,11 @@ class WorkerRole:
             unsubscribe()
 
     async def _publish(self, peer: PeerContext) -> None:
-        """Register this worker's scope and the runs that it has declined, for the leader."""
+        """Tell the leader which runs this worker can work on, by updating its membership record.
+
+        The record names the task or run that the worker is limited to, and the runs that it has
+        declined.
+        """
         members, (task, run) = peer.coordinator.members, self.scope
         if members.own_info is None:
             return

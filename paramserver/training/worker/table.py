@@ -131,7 +131,11 @@ class ShadowClient:
         self._names = [NO_SHADOW] * len(codec.sizes)
 
     async def pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
-        """Send a pull, and copy the group's new shadow into its place in ``out``, float32 [size]."""
+        """Pull a group of slices in compressed form, and write their approximate values into ``out``.
+
+        ``out`` is the whole table, float32 [size]. If the worker's shadows are lost, the pull is
+        repeated without them.
+        """
         try:
             return await self._pull(call, message, out)
         except ShadowLost:

@@ -18,7 +18,7 @@ IDENTITY = Identity("doctor", "client", 1, "client")
 
 
 async def check_network(findings: Findings) -> None:
-    """Report the round trip and the rate of a connection to a probe process."""
+    """Measure and report the latency and throughput of a connection to a child process."""
     try:
         async with asyncio.timeout(TIMEOUT), start_probe(PROBE_MODULE, timeout=TIMEOUT) as probe:
             address = (await probe.receive())["address"]

@@ -237,7 +237,7 @@ class KubernetesLauncher:
 
 
 def _slot_of(pod: Manifest) -> tuple[str, int]:
-    """Return a pod's Job and its index there."""
+    """Return the name of the Job that owns a pod, and the pod's completion index in that Job."""
     metadata = pod["metadata"]
     index = metadata.get("annotations", {}).get("batch.kubernetes.io/job-completion-index", -1)
     return metadata["labels"].get("batch.kubernetes.io/job-name", ""), int(index)

@@ -161,7 +161,10 @@ class RayLauncher:
         return {name: peer.status for name, peer in self._peers.items()}
 
     def _receive(self, peer: _Peer) -> None:
-        """Apply the reply to a peer's finished call, and ask again while its process runs."""
+        """Update a peer's status and output from the finished call to its actor.
+
+        If the peer is still running, start the next status call.
+        """
         import ray
 
         call, peer.call, host = peer.call, None, peer.status.host

@@ -185,7 +185,11 @@ class BatchJobs:
         self._query_at = self._changed_at + MIN_QUERY_INTERVAL
 
     def _other_half(self, name: str) -> str:
-        """Return the nodes that a peer avoids, because Slurm would pack all peers onto one node."""
+        """Return the half of the nodes that a peer's job should exclude, as a comma-separated list.
+
+        Peers exclude alternating halves, because Slurm would otherwise pack them all onto one node. The
+        result is empty if the peers cannot be spread, or if the user's options select nodes.
+        """
         names = list(self._job.commands)
         chosen = ("--exclude", "--nodelist")
         if len(names) < 2 or any(one.startswith(chosen) for one in self._job.config.slurm.options):

@@ -180,7 +180,7 @@ class SparkLauncher:
         return {name: QUEUED if one.state == "pending" else one for name, one in statuses.items()}
 
     def _check_job(self, request: _Request) -> None:
-        """End a request whose job has ended although its task never reported."""
+        """Mark a peer as exited if its Spark job has ended without any report from its task."""
         try:
             with self._calling("its task failed"):
                 if request.future.isDone():

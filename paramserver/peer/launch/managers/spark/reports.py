@@ -91,7 +91,10 @@ class ReportServer:
         self._connections: list[_Connection] = []
 
     def expect(self) -> TaskReport:
-        """Return the report of a task that is about to be submitted."""
+        """Register and return an empty `TaskReport` for a task that is about to be submitted.
+
+        The report is updated as the task's messages arrive.
+        """
         report = TaskReport()
         self._reports[report.token] = report
         return report
