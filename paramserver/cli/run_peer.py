@@ -115,7 +115,7 @@ async def _serve(
     """Run a peer until it is told to stop, and return the handler that recorded any signal.
 
     The peer stops on a signal, when its launcher closes the ``lifeline`` pipe, or when ``monitor``
-    returns.
+    raises an error.
     """
     stop = asyncio.Event()
 
