@@ -31,7 +31,7 @@ DIGITS = ("train", "digits", "--json", "--peers", "1", "--set", "train.microbatc
 ENDLESS = ("--epochs", "100000", "--set", "checkpoint.every=0.2", "--set", "checkpoint.keep=2")
 SHORT_LEASE = (
     "import runpy; from paramserver.checkpoint.runs.remote import index; index.LEASE = 3.0; "
-    "runpy.run_module('nodes', run_name='__main__')"
+    "runpy.run_module('paramserver', run_name='__main__')"
 )
 
 
