@@ -55,7 +55,7 @@ class IdSize:
 
     @classmethod
     def of(cls, dataset: Dataset) -> IdSize:
-        """Measure a dataset that has ids."""
+        """Return the sizes from which the defaults are chosen, for a dataset with id features."""
         count = min(dataset.examples, SAMPLE_ROWS)
         ids = dataset.batch(np.arange(count), *dataset.buffers(count))
         assert ids is not None

@@ -109,7 +109,10 @@ class Exchange:
 
 
 def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: bool) -> Exchange:
-    """Return the `Exchange` between ``workers`` workers and a table. ``rounds`` selects DiLoCo."""
+    """Return the traffic that one update of a table by ``workers`` workers causes.
+
+    If ``rounds`` is True, the update is a DiLoCo round instead of a step.
+    """
     size = table.size * ITEMSIZE
     pushed = pulled = size if table.compression is None else sum(SliceCodec(table).sizes)
     replicated = (1 + state_count(table.optimizer.name)) * size

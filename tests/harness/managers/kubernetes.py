@@ -78,7 +78,9 @@ class Kubernetes:
     def add_image(self, name: str, **variables: str) -> None:
         """Define an image, which is this environment with some variables changed."""
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-        kept = {key: text for key, text in environment().items() if key.startswith("PYTHON")}
+        # OpenBLAS's variables select its kernels, so with other ones NumPy would round differently.
+        prefixes = "PYTHON", "OPENBLAS_"
+        kept = {key: text for key, text in environment().items() if key.startswith(prefixes)}
         image = {**kept, "PATH": path, "HOME": "/srv", **variables}
         (self.directory / "images" / f"{name}.json").write_text(json.dumps(image))
 

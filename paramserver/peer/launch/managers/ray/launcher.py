@@ -26,12 +26,12 @@ STARTING = PeerStatus("pending", "an actor is starting, or is queued behind othe
 
 @dataclass
 class _Peer:
-    """The latest request for a peer.
+    """The state of the most recent attempt to start one peer on Ray.
 
     Attributes:
-        actor: Its actor, once requested from Ray and until that dies.
+        actor: The peer's Ray actor; None before it is requested and after it has died.
         call: The actor's call in flight: ``start`` while pending, and then ``status``.
-        node: Its node's ID; while pending, that of the preferred node if one had room.
+        node: The ID of the peer's node. While the peer is pending, this is the preferred node, if any.
         output: The end of its output, which is kept here because its node may die.
         offset: The total size of its output.
     """
