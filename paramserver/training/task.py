@@ -279,9 +279,9 @@ class SparseCompute(Compute, Protocol):
         """Return the ids that the following `gradient` or `evaluate` will read, by sparse table.
 
         The worker pulls them all in one request per shard. Tables whose ids are not known in advance
-        are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`. In BSP, the worker calls
-        this method during the previous step's push, and calls it again if the scheduler then assigns
-        other examples to the worker.
+        are left out. In evaluation, ``epoch`` is 0 and ``info`` is `FULL_BATCH`. In BSP, the worker
+        calls this method during the previous step's push, and calls it again if the scheduler then
+        assigns other examples to the worker.
         """
 
 

@@ -212,11 +212,12 @@ class Embedding(RowModule):
         device (torch.device | None): The device of the output.
         dtype (torch.dtype | None): The type of the output. The rows are always float32.
 
-    Keyword Args: init_scale (float): The weights of a new row are drawn uniformly from
+    Keyword Args:
+        init_scale (float): The weights of a new row are drawn uniformly from
             ``[-init_scale, init_scale]``. Defaults to 0.01.
-    admit_after (int): The number of steps that must contain an id before it gets a row. max_candidates
-    (int): The number of ids that are counted while they await admission. expire_after (int | None): The
-    number of steps without its id after which a row is deleted.
+        admit_after (int): The number of steps that must contain an id before it gets a row.
+        max_candidates (int): The number of ids that are counted while they await admission.
+        expire_after (int | None): The number of steps without its id after which a row is deleted.
 
     Raises:
         UserError: An argument is invalid, or is not supported, such as ``max_norm``.

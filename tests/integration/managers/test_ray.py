@@ -295,7 +295,7 @@ def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
         f"import os, runpy, sys\nos.environ.update({gate.env!r})\nsys.path.append({str(ROOT)!r})\n"
         f"runpy.run_path({models.__file__!r}, run_name='__main__')\nprint('the end')\n"
     )
-    options = ("--json", *manager.options, "--workers", "2", "--output", "out")
+    options = ("--json", "--on", "ray", "--workers", "2", "--output", "out")
     command = ("paramserver", "run", *options, "train.py", "mlp")
     with Running(
         *command, cwd=tmp_path, prefix=manager.sandbox.prefix, **manager.environment
