@@ -8,7 +8,7 @@ which runs start or which workers a run gets (see `paramserver.cluster.leader`).
     serving/        turns requests into events, and carries out the resulting instructions
     replicated/     sends the log of events to the backups
     machine/        the state machine: a run's phases, and the handling of each event
-    work/           divides examples among workers in BSP, SSP and ASP, and for evaluation
+    dispatch/       divides examples among workers in BSP, SSP and ASP, and for evaluation
     state/          records of workers, statistics, validations and user-visible events
     advice          the names by which error messages refer to a run's settings
     messages        the requests and replies that workers, drivers and operators exchange with it
@@ -23,6 +23,8 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.scheduler.advice import microbatches_setting
+    from paramserver.scheduler.dispatch.evaluation import EVAL_RANGE_SIZE, Split
+    from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.host import SchedulerHost
     from paramserver.scheduler.machine.progress import SavedProgress
     from paramserver.scheduler.machine.run import Run
@@ -39,7 +41,5 @@ if TYPE_CHECKING:
         epoch_ends,
     )
     from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
-    from paramserver.scheduler.work.evaluation import EVAL_RANGE_SIZE, Split
-    from paramserver.scheduler.work.ranges import MAX_RESERVED
 else:
     __getattr__ = lazy_exports(__name__)

@@ -12,7 +12,7 @@ from nodes.builtin.worker.backend import RecipeBackend
 from paramserver.base.arrays import Floats
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.spec.run import RunSpec
-from paramserver.scheduler.work.evaluation import Split
+from paramserver.scheduler.dispatch.evaluation import Split
 from paramserver.training.task import (
     BlobFetcher,
     Compute,

@@ -88,7 +88,7 @@ def test_leaving_worker_synchronizes_without_waiting_for_a_round(tmp_path: Path)
 def test_round_with_more_assignments_than_a_worker_may_hold_is_not_cut_short(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in "scheduler.work.ranges", "training.worker.diloco":
+    for module in "scheduler.dispatch.ranges", "training.worker.diloco":
         monkeypatch.setattr(f"paramserver.{module}.MAX_RESERVED", 16)
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1), "local_steps": 64}
     state = simulate_run(tmp_path, finish, TABLE, epochs=16, **settings)

@@ -2,7 +2,7 @@
 
 The state machine is deterministic and never reads a clock, so replicas that handle the same events at
 the same recorded times stay identical. `paramserver.scheduler.serving` does the networking. How work is
-divided is in `paramserver.scheduler.work`.
+divided is in `paramserver.scheduler.dispatch`.
 
     events          the inputs: requests from peers, and the scheduler's own observations
     instructions    the outputs: replies, tasks and evictions for the service to carry out

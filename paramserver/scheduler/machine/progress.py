@@ -17,11 +17,11 @@ from pydantic import AfterValidator, ConfigDict, Field, model_validator, with_co
 from paramserver.base import Consistency, Count
 from paramserver.config import MAX_EXAMPLES, RateValue, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
+from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.records import MetricSums
 from paramserver.scheduler.state.serialization import dumps, loads
 from paramserver.scheduler.state.statistics import Totals
-from paramserver.scheduler.work.ranges import EpochQueue
 
 FORMAT = 7
 """Format version of `SavedProgress`. Increase it when a field changes its name or meaning."""

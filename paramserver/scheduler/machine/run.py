@@ -20,6 +20,10 @@ from paramserver.base import PeerId
 from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, RunSpec
 from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.advice import learning_rate_setting
+from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
+from paramserver.scheduler.dispatch.ranges import RangeAssigner
+from paramserver.scheduler.dispatch.staleness import StalenessBound
+from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue
 from paramserver.scheduler.machine.progress import FORMAT, SavedProgress
 from paramserver.scheduler.messages import SnapshotAt
@@ -29,10 +33,6 @@ from paramserver.scheduler.state.records import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import Statistics, Totals
 from paramserver.scheduler.state.workers import GRACEFUL_EXIT, Workers
-from paramserver.scheduler.work.evaluation import Evaluations, Split
-from paramserver.scheduler.work.ranges import RangeAssigner
-from paramserver.scheduler.work.staleness import StalenessBound
-from paramserver.scheduler.work.step import BspSteps
 
 _CONFIG = ConfigDict(
     extra="forbid", ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"

@@ -24,7 +24,7 @@ from paramserver.base.arrays import Floats
 from paramserver.config.spec.groups import ParameterGroup, complement
 from paramserver.config.spec.rows import Ids
 from paramserver.config.spec.run import RunSpec
-from paramserver.scheduler.work.evaluation import Split
+from paramserver.scheduler.dispatch.evaluation import Split
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import (
     FULL_BATCH,

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.base.identity import PeerId
-from paramserver.scheduler.work.staleness import StalenessBound
+from paramserver.scheduler.dispatch.staleness import StalenessBound
 
 ME = PeerId("me", 1)
 

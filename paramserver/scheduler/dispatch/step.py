@@ -17,13 +17,13 @@ from paramserver.base import PeerId, Span, report_interval
 from paramserver.config import Window
 from paramserver.errors import BadMessage
 from paramserver.scheduler.advice import microbatches_setting
+from paramserver.scheduler.dispatch.balancing import Shares, balance
 from paramserver.scheduler.messages import AssignedWindow, Speed, StepPlan
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import Statistics
 from paramserver.scheduler.state.workers import Workers
-from paramserver.scheduler.work.balancing import Shares, balance
 
 LOOKAHEAD_REPORTS = 3
 """Steps are assigned this many report intervals ahead, so that one late report stalls nobody."""

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paramserver.scheduler.dispatch.balancing import TOLERANCE, TOLERANCE_SECONDS, balance
 from paramserver.scheduler.messages import Speed
-from paramserver.scheduler.work.balancing import TOLERANCE, TOLERANCE_SECONDS, balance
 
 
 def makespan(speeds: Sequence[Speed], counts: Sequence[int]) -> float:

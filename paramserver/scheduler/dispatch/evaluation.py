@@ -12,9 +12,9 @@ from typing import Literal
 
 from paramserver.base import Span
 from paramserver.errors import BadMessage
+from paramserver.scheduler.dispatch.ranges import RangeAssigner
 from paramserver.scheduler.messages import Evaluate
 from paramserver.scheduler.state.records import Assignment, MetricSums, Worker
-from paramserver.scheduler.work.ranges import RangeAssigner
 
 Split = Literal["test", "validation"]
 

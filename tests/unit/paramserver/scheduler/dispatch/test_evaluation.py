@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
+from paramserver.scheduler.dispatch.evaluation import Evaluation
 from paramserver.scheduler.state.records import MetricSums
-from paramserver.scheduler.work.evaluation import Evaluation
 
 
 def test_total_is_bit_identical_in_any_report_order() -> None:

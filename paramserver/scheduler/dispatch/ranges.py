@@ -21,11 +21,11 @@ from dataclasses import dataclass, field, replace
 
 from paramserver.base import Count, Span
 from paramserver.errors import BadMessage
+from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.messages import AssignedRange, SyncProgress, TrainRange
 from paramserver.scheduler.state.records import Assignment, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import Statistics
-from paramserver.scheduler.work.staleness import StalenessBound
 
 MAX_ASSIGNMENT_PUSHES = 32
 MAX_RESERVED = 1024

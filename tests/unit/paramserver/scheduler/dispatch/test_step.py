@@ -14,6 +14,7 @@ from paramserver.errors import BadMessage
 from paramserver.monitor.events.history import History
 from paramserver.monitor.events.progress import EventLines
 from paramserver.monitor.events.progress_lines import ProgressLines
+from paramserver.scheduler.dispatch.step import HINT_AFTER_STEPS, MAX_LOOKAHEAD
 from paramserver.scheduler.machine.report import RunSummary, describe
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
@@ -24,7 +25,6 @@ from paramserver.scheduler.messages import (
     TakeSnapshot,
 )
 from paramserver.scheduler.state.serialization import dumps, loads
-from paramserver.scheduler.work.step import HINT_AFTER_STEPS, MAX_LOOKAHEAD
 from paramserver.training.events import EventStream
 from tests.harness.runs import (
     SUMS,
