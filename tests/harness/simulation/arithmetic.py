@@ -60,6 +60,9 @@ class WrongWeights(AssertionError):
 class Arithmetic:
     """The `Compute` of one run. In BSP it also verifies the weights that it receives."""
 
+    # As in the product's computes. A separate check would cost a whole step of simulated time.
+    checks_finite = True
+
     def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
         self._spec = spec
         self._cache = cache
