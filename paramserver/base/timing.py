@@ -7,7 +7,7 @@ never exceeds D and is at most 0.4 D by default, so a dead peer leaves the clust
 to it time out.
 
 The rule behind the fractions is that every failure must be detected and repaired before anyone who
-waits for the result gives up. At the same time, a healthy peer must show a sign of life well before it
+waits for the result gives up. At the same time, a healthy peer must send a heartbeat well before it
 would be suspected. The examples use the defaults, D = 10 s and T = 4 s.
 
 - A worker sends a heartbeat every D/8 (1.25 s) and is evicted after 0.8 D (8 s) without one, so
