@@ -144,6 +144,7 @@ class SyncState:
     Attributes:
         due: The number of the newest synchronization that any worker has begun.
         workers: The workers that hold assignments, and so take part in a round.
+        stalled: How many of those workers a round does not wait for; see `RangeAssigner.stalled`.
         assignments: This worker's assignments that it did not know yet, in order.
         drained: True if it gets no further assignment for now, so it must synchronize all that it has.
         batch_size: Examples per local step.
@@ -152,6 +153,7 @@ class SyncState:
 
     due: int
     workers: int
+    stalled: int
     assignments: list[AssignedRange]
     drained: bool
     batch_size: int
@@ -201,12 +203,17 @@ class SyncProgress(NamedTuple):
         known: The number of the newest assignment that it knows.
         wanted: The minibatches for which it would like another assignment.
         trained: The examples that it has trained since it last asked for work.
+        pushed: The newest synchronization for which it began a push. It exceeds ``sync`` while the
+            worker pushes all fragments before a validation or at the end.
+        closed: The newest synchronization whose round it has seen close, apart from those last pushes.
     """
 
     sync: Increment
     known: Increment
     wanted: Increment
     trained: Increment
+    pushed: Increment = 0
+    closed: Increment = 0
 
 
 class Speed(NamedTuple):

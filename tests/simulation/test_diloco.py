@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -123,3 +124,44 @@ def test_round_without_a_quorum_closes_at_its_timeout(
     )
     assert (state["status"], state["examples"]) == ("done", 3 * 64)
     assert min(without_quorum) >= TIMEOUT - 1e-6
+
+
+@pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.parametrize("frozen", ["process", "compute"])
+def test_frozen_worker_costs_the_others_one_grace_period(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str, overlap: bool
+) -> None:
+    """A worker whose compute hangs still sends heartbeats, so no timeout evicts it."""
+    grace, pause = 1.0, 0.7 * TIMEOUT
+    closed: list[tuple[float, int]] = []  # the time and the pushes of each round
+
+    def observed(round_: Round, rules: RoundRules, now: float) -> float:
+        if (time := closes_at(round_, rules, now)) <= now:
+            closed.append((now, len(round_.pushes)))
+        return time
+
+    async def freeze(cluster: Cluster, driver: SimulatedRun, _: Training) -> RunDocument:
+        await after_a_round(driver)
+        loop, process = cluster.fabric.loop, cluster.members[-1].process
+        closed.clear()
+        if frozen == "process":
+            loop.freeze(process)
+        else:
+            process.busy_until = dict.fromkeys(process.busy_until, loop.time() + pause)
+        times = [loop.time()]
+        await asyncio.sleep(pause)
+        times += [*(time for time, _ in closed), loop.time()]
+        waits = [later - time for time, later in pairwise(times) if later - time > grace / 2]
+        assert len(waits) == 1
+        assert waits[0] < 1.6 * grace
+        loop.thaw(process)
+        await asyncio.sleep(3 * grace)
+        assert [pushes for _, pushes in closed[-4:]] == [3] * 4, "rounds wait for it again"
+        assert driver.state is not None
+        return driver.state
+
+    monkeypatch.setattr("paramserver.shard.service.closes_at", observed)
+    settings = {**SETTINGS, "diloco": DilocoSpec(fragments=2, overlap=overlap, grace=grace)}
+    machines = [SHARD, *[WORKER] * 3]
+    state = simulate_run(tmp_path, freeze, TABLE, work=0.05, machines=machines, **settings)
+    assert (state["evicted"], state["repeated_examples"]) == ({}, 0)

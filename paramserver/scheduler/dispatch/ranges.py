@@ -98,6 +98,7 @@ class RangeAssigner:
         withheld: Assignments of evicted workers that are not fenced off yet, each with the number of
             pushes that the worker reported.
         due: In DiLoCo, the number of the newest synchronization that any worker has begun.
+        closed: In DiLoCo, the number of the newest synchronization whose round is known to be closed.
     """
 
     spec: Spec = field(repr=False)
@@ -106,6 +107,7 @@ class RangeAssigner:
     queue: EpochQueue = field(default_factory=EpochQueue)
     withheld: dict[Peer, tuple[Assignment, int]] = field(default_factory=dict)
     due: int = 0
+    closed: int = 0
 
     def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Assignment:
         """Create the assignment of the examples `span` of an epoch, and give it a unique number."""
@@ -202,6 +204,27 @@ class RangeAssigner:
             new, drained = ([], True) if work is None else ([self.grant(*work)], False)
             worker.reserved += new
         return [AssignedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
+
+    def record_sync(self, worker: Worker, progress: SyncProgress) -> None:
+        """Record which synchronizations a DiLoCo worker has begun, and which it has seen close."""
+        self.due, self.closed = max(self.due, progress.sync), max(self.closed, progress.closed)
+        if progress.pushed != worker.pushed:
+            worker.pushed, worker.excused = progress.pushed, max(progress.pushed, self.due)
+
+    def stalled(self, workers: Iterable[Worker]) -> int:
+        """Return how many of the DiLoCo workers that hold assignments a round should not wait for.
+
+        A worker is stalled if a synchronization has both begun and closed since the worker last began a
+        push. That round has waited a whole grace period in vain, and every later one would do so again
+        until the worker is evicted, which takes long if it still sends heartbeats. The worker's next
+        push ends the stall, even if that push is late. Otherwise, a worker that has fallen behind could
+        never catch up with rounds that do not wait for it.
+
+        For example, a worker pushes for synchronization 7 and freezes. Round 8 closes after the grace
+        period, and rounds 9 to 20 close as soon as the others have pushed. The worker wakes up and
+        pushes while synchronization 20 is the newest, so round 21 waits for it again.
+        """
+        return sum(worker.excused < self.closed and bool(worker.training) for worker in workers)
 
     def _next_range(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics, pushes: int = 0

@@ -227,14 +227,14 @@ def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) ->
         assignment.record_completion(run, worker, 0, now)
     worker.trained = progress.trained
     ranges = run.ranges
-    ranges.due = max(ranges.due, progress.sync)
+    ranges.record_sync(worker, progress)
     stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
     count = max(run.workers.enabled_count, 1)
     new, drained = ranges.extend(
         worker, progress, run.stride, count, run.statistics, stopping=stopping
     )
-    rate = run.statistics.fixed_rate
-    return SyncState(ranges.due, len(ranges.bound.steps), new, drained, run.stride, rate)
+    rate, stalled = run.statistics.fixed_rate, ranges.stalled(run.workers.active.values())
+    return SyncState(ranges.due, len(ranges.bound.steps), stalled, new, drained, run.stride, rate)
 
 
 def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:

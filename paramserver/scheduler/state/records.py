@@ -184,6 +184,8 @@ class Worker:
         assignment: Its current assignment.
         reserved: The training assignments that follow `assignment`: at most one, except in DiLoCo.
         trained: In DiLoCo, see `SyncProgress`.
+        pushed: In DiLoCo, see `SyncProgress`; None until its first report.
+        excused: In DiLoCo, the newest synchronization that may close without making it stalled.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
@@ -214,6 +216,8 @@ class Worker:
     assignment: Assignment | None = None
     reserved: list[Assignment] = field(default_factory=list)
     trained: int = 0
+    pushed: int | None = None
+    excused: int = 0
     assigned_at: float | None = None
     transferred_at: float | None = None
     push_seconds: float | None = None

@@ -117,6 +117,8 @@ class _Session:
         unsynced: Their results that are not reported yet.
         sync: The number of the last synchronization that this worker began.
         steps: Its local steps since then.
+        pushed: See `SyncProgress`.
+        closed: See `SyncProgress`.
         flushing: True once it takes no more steps.
     """
 
@@ -129,6 +131,8 @@ class _Session:
     unsynced: deque[_Trained] = field(default_factory=deque)
     sync: int = 0
     steps: int = 0
+    pushed: int = 0
+    closed: int = 0
     flushing: bool = False
 
     def fragment(self, sync: int) -> Fragment:
@@ -216,7 +220,7 @@ class DilocoTrainer(Trainer):
                 self._report_now.set()
                 await self._synchronize(session, sync, group)
                 if not self._settings.overlap:
-                    await self._wait_for(session, session.fragment(sync))
+                    await self._wait_unless_late(session, sync)
             if not await self._take_steps(session, interval - session.steps):
                 return False
         return True
@@ -260,7 +264,7 @@ class DilocoTrainer(Trainer):
         await self._wait_for(session, fragment)
         examples, fragment.sent = session.trained - fragment.sent, session.trained
         if examples:
-            fragment.in_flight = True
+            fragment.in_flight, session.pushed = True, max(session.pushed, sync)
             with self.stopwatch.measure("network"):
                 change = await self.thread.run(self._change_of, fragment, session.shared.weights)
             group.create_task(self._exchange(session, sync, change, examples, last=last))
@@ -293,7 +297,8 @@ class DilocoTrainer(Trainer):
                 quorum, grace = 1, min(grace, ASSIGNMENT_SECONDS)
             elif last:  # the others need up to two assignments to get to their last push
                 grace += 4 * ASSIGNMENT_SECONDS
-            return RoundRules(examples, workers, quorum, grace, grace + self.spec.timeout, sync)
+            awaited = max(workers - session.state.stalled, quorum)
+            return RoundRules(examples, awaited, quorum, grace, grace + self.spec.timeout, sync)
 
         with self.stopwatch.measure("network"):
             outcome = await self.table.push_checked(
@@ -312,6 +317,7 @@ class DilocoTrainer(Trainer):
             done = RangeDone(assignment, position, result.examples, sums, result.weight, rate)
             self.reporter.pending.range_done(done, self.table.router.entry.chain_version)
         if not last:
+            session.closed = max(session.closed, sync)
             await self._pull(session, fragment.slices)
         fragment.arrived, fragment.in_flight = not last, not last
         self._changes.notify()
@@ -349,6 +355,21 @@ class DilocoTrainer(Trainer):
 
     async def _wait_for(self, session: _Session, fragment: Fragment) -> None:
         await self._until(lambda: fragment.is_free)
+        await self._merge(session)
+
+    async def _wait_unless_late(self, session: _Session, sync: int) -> None:
+        """Wait for the result of a synchronization, unless the other workers have gone on without it.
+
+        A late push stays in a round of its own until the others push that fragment again. A worker that
+        waited for that round would be late for the next one too, and so for all of them.
+        """
+        fragment = session.fragment(sync)
+
+        def is_late() -> bool:
+            assert session.state is not None
+            return fragment.synced < fragment.sent and session.state.due > sync
+
+        await self._until(lambda: fragment.is_free or is_late())
         await self._merge(session)
 
     async def _flush(self, session: _Session, group: asyncio.TaskGroup) -> None:
@@ -390,10 +411,10 @@ class DilocoTrainer(Trainer):
         while True:
             self._report_now.clear()
             self.stopwatch.lap()
-            progress = SyncProgress(
-                session.sync, session.known, self._wanted(session), session.trained
+            wanted = self._wanted(session)
+            self.reporter.pending.sync = SyncProgress(
+                session.sync, session.known, wanted, session.trained, session.pushed, session.closed
             )
-            self.reporter.pending.sync = progress
             if (reply := await self.reporter.report_in_background()) is None:
                 await asyncio.sleep(MIN_REPORT_INTERVAL)  # each failed report is sent again later
                 continue
