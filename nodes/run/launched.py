@@ -31,6 +31,7 @@ def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> 
         name=cluster.name,
         timeout=cluster.timeout,
         session_timeout=cluster.session_timeout,
+        failure_timeout=cluster.failure_timeout,
         host=loopback_host(cluster),
     )
     if shared or settings.launch.on != "local":

@@ -244,7 +244,8 @@ def _cuda_devices(workers: int, share: float) -> list[str]:
 def _inherited_keys(settings: RunSettings) -> dict[str, object]:
     """Return the keys that all of a run's launched peers get."""
     cluster, device = settings.cluster, settings.device
-    shared = ("name", "timeout", "session_timeout", "recovery_timeout", "replicas", "shard_memory")
+    timeouts = ("timeout", "session_timeout", "failure_timeout", "recovery_timeout")
+    shared = ("name", *timeouts, "replicas", "shard_memory")
     return {
         **{f"cluster.{key}": getattr(cluster, key) for key in shared},
         **{f"device.{key}": getattr(device, key) for key in ("memory", "target_cpu", "tune")},

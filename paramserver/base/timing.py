@@ -21,6 +21,15 @@ would be suspected. The examples use the defaults, D = 10 s and T = 4 s.
   the session every T/3 (1.3 s). So a leader that is cut off at time 0 stops acting by 2.7 s, well
   before its session expires and another peer is elected. With ZooKeeper, these are T/2 and T/6.
 
+A third key, F or `cluster.failure_timeout` (2 s), is how long a peer or a link may be silent before the
+leader replaces the replicas behind it. Raising F raises the defaults of T to 2 F and of D to 5 F,
+because a silent peer is also dropped when its session expires, and a silent worker after 0.8 D.
+
+F affects only how soon a repair starts, and no guarantee depends on it. In particular, a failover does
+not wait for the old primary's read lease to expire: the lease itself ends stale reads within one
+second of the last acknowledgment, whenever the failover happens. So peers may disagree on F. The
+leader's value applies to its probes, and each peer's own value to the links that it reports.
+
 Limits that only one module needs are defined in that module.
 """
 
@@ -120,12 +129,12 @@ SUSPECT_AFTER_REFUSED, SUSPECT_LEADER_AFTER_REFUSED = 0.5, 0.1
 time is shorter because no chain is repaired without a leader, and because a leader that was wrongly
 suspected simply joins the election again.
 """
-PROBE_INTERVAL, MAX_MISSED_PROBES = 0.5, 4
-"""Seconds between the leader's probes of a member, which is also the reply timeout; and the
-number of consecutive missed probes that triggers a failover.
+FAILURE_TIMEOUT, MIN_FAILURE_TIMEOUT = 2.0, 1.0
+"""The default and the minimum of `cluster.failure_timeout` in seconds. The minimum is two probes."""
+PROBE_INTERVAL = 0.5
+"""Seconds between the leader's probes of a member, after which a probe counts as missed. It does not
+grow with `cluster.failure_timeout`, because the repair after a crash waits for the survivors' replies.
 """
-REPORT_UNREACHABLE_AFTER = 2.0
-"""Seconds that replication to a successor must keep failing before the leader is told."""
 REFUSED_BACKOFF_FRACTION = 0.25
 """Maximum backoff after a refused connection, as a fraction of `SUSPECT_AFTER_REFUSED`."""
 REREGISTER_TIMEOUT = 0.25
@@ -145,9 +154,9 @@ SLOW_LINK_GRACE = 10.0
 """Seconds for which a slow link must delay a run before the link is reported as a problem."""
 ROW_REPORT_INTERVAL = 5.0
 """Seconds between the leader's writes of row counts to the coordinator, which every peer reads."""
-NEW_LEADER_HEALTH_DELAY = 8.0
-"""Seconds for which a new leader keeps its predecessor's health report, because it needs that long to
-discover the same problems.
+NEW_LEADER_HEALTH_DELAY = 6.0
+"""Seconds beyond `cluster.failure_timeout` for which a new leader keeps its predecessor's health
+report, because it needs that long to discover the same problems.
 """
 DIAL_BACK_TIMEOUT = 3.0
 """Seconds for each connection that ``paramserver doctor --join`` tests."""

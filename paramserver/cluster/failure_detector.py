@@ -4,8 +4,8 @@ Election candidates monitor the leader, and the leader monitors all members, for
 
 - Dead: the process exited, so its connections close and its port refuses connections or belongs to
   a new incarnation. After a short grace period the observer deletes the peer's coordinator nodes.
-- Silent: the peer misses probes because it is frozen, partitioned, or its machine is down. It
-  remains a member until its session expires.
+- Silent: the peer misses probes for `cluster.failure_timeout` because it is frozen, partitioned, or
+  its machine is down. It remains a member until its session expires.
 
 Both kinds count as `unreachable`, and the leader fails their slices over immediately. If a majority
 is silent, the leader assumes that it is partitioned itself and steps down.
@@ -18,10 +18,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from dataclasses import KW_ONLY, dataclass
 
 from paramserver.base import (
-    MAX_MISSED_PROBES,
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
     PROBE_INTERVAL,
@@ -40,6 +40,9 @@ from paramserver.rpc import Channel, ConnectionPool
 
 log = logging.getLogger(__name__)
 
+EXIT_PROBES = 4
+"""The number of probes after which `has_exited` gives up."""
+
 
 class PeerGone(Exception):
     """A peer's address refuses connections or now belongs to another process."""
@@ -50,7 +53,7 @@ async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
 
     A dying process closes its sockets one by one, so a probe that fails otherwise is repeated.
     """
-    for _ in range(MAX_MISSED_PROBES):
+    for _ in range(EXIT_PROBES):
         try:
             return (await pool.request(address, Probe(), timeout=PROBE_INTERVAL)).name != name
         except ParamserverError as error:
@@ -70,6 +73,7 @@ class FailureDetector:
         view: The cluster map.
         me: This peer.
         timeout: Timeout of connections and probes, in seconds.
+        failure_timeout: Seconds of missed probes after which a peer is silent.
         hosts_coordinator: True if this peer hosts the coordinator, so all members can reach it.
 
     Attributes:
@@ -84,9 +88,11 @@ class FailureDetector:
     me: PeerId
     timeout: float
     _: KW_ONLY
+    failure_timeout: float
     hosts_coordinator: bool
 
     def __post_init__(self) -> None:
+        self._max_missed = math.ceil(self.failure_timeout / PROBE_INTERVAL)
         self._changes = Notifier()
         self._dirty = False
         self._watched: dict[PeerId, tuple[str, asyncio.Task[None]]] = {}
@@ -112,9 +118,9 @@ class FailureDetector:
 
         Empty if a majority misses probes, because then this peer is probably the partitioned one.
         """
-        if self._majority_missed(MAX_MISSED_PROBES - 1):
+        if self._majority_missed(self._max_missed - 1):
             return frozenset()
-        return frozenset(self._peers_that_missed(MAX_MISSED_PROBES) - self._refusing)
+        return frozenset(self._peers_that_missed(self._max_missed) - self._refusing)
 
     @property
     def unconfirmed(self) -> frozenset[PeerId]:
@@ -129,7 +135,7 @@ class FailureDetector:
         Unlike `silent`, this set is not emptied when a majority misses probes.
         """
         strangers = {p for p, reply in self.replies.items() if (reply.name, reply.incarnation) != p}
-        return frozenset(self._peers_that_missed(MAX_MISSED_PROBES) | strangers)
+        return frozenset(self._peers_that_missed(self._max_missed) | strangers)
 
     @property
     def has_probed_all(self) -> bool:
@@ -197,7 +203,7 @@ class FailureDetector:
                     self._watch(peer, address)
                 for peer in suspects:
                     await self._remove(peer, known[peer])
-                if self.coordinator.election.leads and self._majority_missed(MAX_MISSED_PROBES):
+                if self.coordinator.election.leads and self._majority_missed(self._max_missed):
                     await self._step_down()
                 await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
         finally:
@@ -261,7 +267,7 @@ class FailureDetector:
                         self._missed[peer] = 0 if responded else (before or 0) + 1
                         if before is None or (responded and before != 0):
                             self.changes.notify()
-                    if self._missed.get(peer) == MAX_MISSED_PROBES:
+                    if self._missed.get(peer) == self._max_missed:
                         level = logging.WARNING if peer in self._seen_alive else logging.DEBUG
                         log.log(level, "%s is not responding to probes", peer.name)
                         self.wake()

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
-from paramserver.base import MIN_RETRY_DELAY, REPORT_UNREACHABLE_AFTER, ChainOwner, Clock, PeerId
+from paramserver.base import FAILURE_TIMEOUT, MIN_RETRY_DELAY, ChainOwner, Clock, PeerId
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
 from paramserver.rpc import Buffer, ConnectionPool, RequestMessage
@@ -41,8 +41,9 @@ class LinkMonitor:
     Links are tracked separately: a successor without memory for one table may accept another.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, failure_timeout: float = FAILURE_TIMEOUT) -> None:
         self._clock = clock
+        self._failure_timeout = failure_timeout
         self._failing_since: dict[ReplicationLink, float] = {}
         self._unreachable: dict[ReplicationLink, None] = {}
 
@@ -51,7 +52,7 @@ class LinkMonitor:
         now = self._clock()
         if not isinstance(error, RequestFailed | OutOfMemory):
             self.reset(link)
-        elif now - self._failing_since.setdefault(link, now) >= REPORT_UNREACHABLE_AFTER:
+        elif now - self._failing_since.setdefault(link, now) >= self._failure_timeout:
             self._unreachable[link] = None
 
     def reset(self, link: ReplicationLink) -> None:
@@ -66,7 +67,7 @@ class LinkMonitor:
 
     @property
     def unreachable(self) -> tuple[ReplicationLink, ...]:
-        """The links that have failed for `REPORT_UNREACHABLE_AFTER` seconds or longer."""
+        """The links that have failed for `cluster.failure_timeout` or longer."""
         return tuple(self._unreachable)
 
 

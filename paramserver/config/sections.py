@@ -24,6 +24,8 @@ from pydantic import (
 from pydantic_core import PydanticCustomError
 
 from paramserver.base import (
+    FAILURE_TIMEOUT,
+    MIN_FAILURE_TIMEOUT,
     MIN_TIMEOUT,
     SESSION_TIMEOUT,
     SESSION_TIMEOUT_FRACTION,
@@ -222,6 +224,9 @@ class ClusterConfig(Section):
             gone. The run is paused meanwhile, and ``paramserver runs attach`` picks it up.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
             0.4 times ``timeout`` if that is less.
+        failure_timeout: How long a peer, or a link between two shards, may be silent before its
+            replicas are replaced; at least 1. Raise it if the network or the machines pause for
+            longer. The defaults of ``session_timeout`` and ``timeout`` then grow in proportion.
         host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
             ``insecure``.
         port: The port to listen on; 0 picks a free port.
@@ -260,6 +265,7 @@ class ClusterConfig(Section):
     recovery_timeout: Seconds = 60.0
     pause_timeout: Seconds = 900.0
     session_timeout: Seconds = SESSION_TIMEOUT
+    failure_timeout: Annotated[Seconds, Field(ge=MIN_FAILURE_TIMEOUT)] = FAILURE_TIMEOUT
     host: Host = "127.0.0.1"
     port: Port = 0
     advertise: Host | None = None
@@ -277,9 +283,10 @@ class ClusterConfig(Section):
     def _check(self) -> ClusterConfig:
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
-        self._set_default("timeout", max(DEFAULT_TIMEOUT, self.session_timeout))
+        scale = max(self.failure_timeout / FAILURE_TIMEOUT, 1.0)
+        self._set_default("timeout", max(scale * DEFAULT_TIMEOUT, self.session_timeout))
         self._set_default(
-            "session_timeout", min(SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION * self.timeout)
+            "session_timeout", min(scale * SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION * self.timeout)
         )
         if self.peers is not None and (self.shards is not None or self.workers is not None):
             raise field_error("peers", "set either peers, or shards and workers, not both")
@@ -298,6 +305,12 @@ class ClusterConfig(Section):
                 "session_timeout",
                 f"must not exceed cluster.timeout ({self.timeout:g} s): a dead peer must be "
                 "detected within the timeout",
+            )
+        if self.failure_timeout > max(self.session_timeout, FAILURE_TIMEOUT):
+            raise field_error(
+                "failure_timeout",
+                f"must not exceed cluster.session_timeout ({self.session_timeout:g} s), which also "
+                "removes a silent peer: raise that and cluster.timeout, or leave both unset",
             )
         has_credentials = self.secret_file is not None or self.tls.enabled
         if not self.insecure and not has_credentials and not is_loopback(self.host):

@@ -138,7 +138,7 @@ class Peer:
         self._network = network or TcpNetwork(
             self._identity, secret, config.cluster.tls, idle_timeout=idle_timeout_for(timeout)
         )
-        dials = DialMonitor(self._network, clock)
+        dials = DialMonitor(self._network, clock, config.cluster.failure_timeout)
         self.pool = ConnectionPool(dials)
         self._probe_pool = ConnectionPool(dials)  # probes bypass all other traffic
         self.blob_pool = ConnectionPool(dials)  # no other traffic queues behind blobs
@@ -156,7 +156,7 @@ class Peer:
         self.requests.add({BytesRequest: partial(send_bytes, replicas=config.cluster.replicas)})
         self._shard_memory = config.cluster.shard_memory or default_shard_memory()
         self.store = SliceStore(RowMemory(me.name, self._shard_memory))
-        monitor = LinkMonitor(clock)
+        monitor = LinkMonitor(clock, config.cluster.failure_timeout)
         self._applier: Applier | None = None
         self._shard: Shard | None = None
         self._replicator: Replicator | None = None
@@ -369,9 +369,14 @@ class Peer:
     ) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the additional background loops of a peer that may become the leader."""
         coordinator, cluster, hosts = self.coordinator, self.config.cluster, self._hosts_coordinator
-        probes = self._probe_pool
         detector = FailureDetector(
-            coordinator, probes, self.view, self.me, cluster.timeout, hosts_coordinator=hosts
+            coordinator,
+            self._probe_pool,
+            self.view,
+            self.me,
+            cluster.timeout,
+            failure_timeout=cluster.failure_timeout,
+            hosts_coordinator=hosts,
         )
         leader = Leader(
             coordinator,

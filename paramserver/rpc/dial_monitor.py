@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.base import FORGET_FAILED_DIAL_AFTER, REPORT_UNREACHABLE_AFTER, Clock
+from paramserver.base import FORGET_FAILED_DIAL_AFTER, Clock
 from paramserver.rpc.network import Channel, Listener, Network, Traffic
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Handler
@@ -28,9 +28,11 @@ class DialMonitor:
     Args:
         network: The network that makes the connections.
         clock: Returns monotonic seconds.
+        failure_timeout: Seconds of failed attempts after which an address is unreachable.
     """
 
-    def __init__(self, network: Network, clock: Clock) -> None:
+    def __init__(self, network: Network, clock: Clock, failure_timeout: float) -> None:
+        self._failure_timeout = failure_timeout
         self._network = network
         self._clock = clock
         self._dials: dict[str, _Dials] = {}
@@ -61,14 +63,14 @@ class DialMonitor:
         return channel
 
     def unreachable(self) -> list[str]:
-        """Return the addresses that have been unreachable for `REPORT_UNREACHABLE_AFTER` seconds."""
+        """Return the addresses that have been unreachable for `cluster.failure_timeout`."""
         now = self._clock()
         self._forget_abandoned(now)
         return sorted(
             address
             for address, dials in self._dials.items()
             if (now if dials.pending else dials.last_ended) - dials.first_started
-            >= REPORT_UNREACHABLE_AFTER
+            >= self._failure_timeout
         )
 
     def _forget_abandoned(self, now: float) -> None:

@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import STORE_POLL_INTERVAL, SUSPECT_AFTER_REFUSED
+from paramserver.base.timing import PROBE_INTERVAL, STORE_POLL_INTERVAL, SUSPECT_AFTER_REFUSED
 from paramserver.cluster.coordination import watching
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader.service import Leader
@@ -47,10 +47,10 @@ class Cluster:
         self.log = caplog
         self._listeners: dict[Peer, SimulatedListener] = {}
 
-    async def start(self, name: str, host: str = "other", advertise: str | None = None) -> Peer:
+    async def start(self, name: str, host: str = "other", **keys: Any) -> Peer:
         """Start a peer. Its listener is a separate process, which can be frozen on its own."""
         config = ClusterConfig(
-            session_timeout=SESSION, timeout=SESSION, insecure=True, host=host, advertise=advertise
+            session_timeout=SESSION, timeout=SESSION, insecure=True, host=host, **keys
         )
         me = PeerId(name, FIRST_INCARNATION)
         network, inbound = (
@@ -187,6 +187,23 @@ async def test_frozen_peer_is_unreachable_until_it_responds(cluster: Cluster) ->
     cluster.thaw()
     await cluster.logged(f"{peer.me} is reachable again")
     assert cluster.is_member(peer)
+
+
+@pytest.mark.parametrize("seconds", [1.0, 12.0])
+def test_failure_timeout_of_the_leader_decides_when_a_peer_is_unreachable(
+    cluster: Cluster, seconds: float
+) -> None:
+    async def freeze() -> float:
+        async with cluster.stack:
+            cluster.leader = await cluster.start("leader", "leader", failure_timeout=seconds)
+            peer = await cluster.start_monitored("a")  # it has the default
+            cluster.freeze(peer)
+            started = cluster.loop.time()
+            await cluster.logged(f"{peer.me} is unreachable")
+            cluster.thaw()
+            return cluster.loop.time() - started
+
+    assert abs(cluster.loop.run_until_complete(freeze()) - seconds) <= PROBE_INTERVAL + 0.1
 
 
 @simulated

@@ -239,7 +239,7 @@ class HealthMonitor:
                 view, self.me.name, reports, detector.unresponsive, leader.snapshot_rejects
             )
             problems = tracker.assess(evidence, now)
-            if not problems and now - elected < NEW_LEADER_HEALTH_DELAY:
+            if not problems and now - elected < detector.failure_timeout + NEW_LEADER_HEALTH_DELAY:
                 problems = self._published.problems  # too early to tell that they are resolved
             known = dict(self._published.checkpoints)
             for report in evidence.reports.values():

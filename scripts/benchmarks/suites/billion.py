@@ -18,7 +18,7 @@ import numpy as np
 import psutil
 
 import paramserver
-from paramserver.base.timing import MAX_MISSED_PROBES, PROBE_INTERVAL
+from paramserver.base.timing import FAILURE_TIMEOUT
 from paramserver.client.connect import Client
 from paramserver.client.sparse import SparseTableClient
 from paramserver.config.spec.rows import SparseOptimizer
@@ -46,7 +46,6 @@ HELD_BYTES = TOUCHED_BYTES + 4
 """With the one accumulator of row-wise AdaGrad."""
 MEMORY_FACTOR, STEP_FACTOR, TRAFFIC_FACTOR = 1.5, 1.5, 1.2
 WORKER_MEGABYTES = 500.0
-FAILOVER_SECONDS = PROBE_INTERVAL * MAX_MISSED_PROBES
 WATCH_INTERVAL = 0.1
 TIMEOUT = 1800.0
 """Seconds that growing, a checkpoint or a restore may take."""
@@ -107,7 +106,7 @@ class _Bench:
             with self._timed(f"growing to {self._rows:,} rows"):
                 growing = asyncio.create_task(self._grow(large, "large", self._rows))
                 self._reporter.add_costs(
-                    PAUSE, [await _longest_pull(tables["small"], growing)], [FAILOVER_SECONDS]
+                    PAUSE, [await _longest_pull(tables["small"], growing)], [FAILURE_TIMEOUT]
                 )
             baseline = {f"{self._rows // SMALL_FRACTION:,} rows": small}
             rounds = self._settings.rounds

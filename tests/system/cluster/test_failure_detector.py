@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import new_identity
-from paramserver.base.timing import MAX_MISSED_PROBES, PROBE_INTERVAL
+from paramserver.base.timing import FAILURE_TIMEOUT
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import Unsupported
 from paramserver.peer.peer import Peer
@@ -57,7 +57,7 @@ async def monitored(caplog: pytest.LogCaptureFixture) -> AsyncIterator[tuple[Pee
 async def test_bulk_transfer_does_not_delay_probes(caplog: pytest.LogCaptureFixture) -> None:
     async with monitored(caplog) as (leader, spare, proxy):
         proxy.rate = 4e6
-        body = bytes(int(1.5 * PROBE_INTERVAL * MAX_MISSED_PROBES * proxy.rate))
+        body = bytes(int(1.5 * FAILURE_TIMEOUT * proxy.rate))
         message = ReplicateSlices("t", [])
         with pytest.raises(Unsupported):
             await leader.pool.request(spare.address, message, [body], timeout=SESSION)

@@ -15,7 +15,7 @@ from scripts.benchmarks.suites.slowlink.network import Network
 
 BOTH = "shard,worker"
 COORDINATOR_PORT = 7000
-PEER_KEYS = ("replicas", "timeout", "session_timeout", "recovery_timeout")
+PEER_KEYS = ("replicas", "timeout", "session_timeout", "failure_timeout", "recovery_timeout")
 """The keys of the section ``cluster`` that the peers need too."""
 
 

@@ -50,6 +50,15 @@ def test_too_many_peers_are_rejected_before_any_starts(
         plan_peers(recipe, "run", tmp_path)
 
 
+def test_launched_peers_and_the_driver_get_the_timeouts(tmp_path: Path) -> None:
+    recipe = digits("cluster.failure_timeout=8")
+    own = driver_config(recipe, "127.0.0.1").cluster
+    for key, seconds in {"failure_timeout": 8.0, "session_timeout": 16.0, "timeout": 40.0}.items():
+        assert getattr(own, key) == seconds
+        for command in plan_peers(recipe, "run", tmp_path).job.commands.values():
+            assert f"cluster.{key}={seconds}" in " ".join(command.arguments)
+
+
 def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 2)]
     monkeypatch.setattr(peers, "select_gpus", lambda *_: cards)

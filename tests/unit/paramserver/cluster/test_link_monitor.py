@@ -3,10 +3,10 @@
 import pytest
 
 from paramserver.base.identity import ChainOwner, PeerId
-from paramserver.base.timing import REPORT_UNREACHABLE_AFTER
 from paramserver.cluster.sender import LinkMonitor, ReplicationLink
 from paramserver.errors import NotReady, OutOfMemory, Unreachable
 
+FAILURE_TIMEOUT = 7.0
 COMMANDS, CHANGES = (
     ReplicationLink(PeerId("a", 1), owner)
     for owner in (ChainOwner("run", "t"), ChainOwner("table", "t"))
@@ -16,17 +16,17 @@ SNAPSHOTS = CHANGES._replace(snapshots=True)
 
 def test_link_is_unreachable_after_sustained_failures() -> None:
     now = [0.0]
-    monitor = LinkMonitor(lambda: now[0])
-    for at in (0.0, REPORT_UNREACHABLE_AFTER - 0.1):
+    monitor = LinkMonitor(lambda: now[0], FAILURE_TIMEOUT)
+    for at in (0.0, FAILURE_TIMEOUT - 0.1):
         now[0] = at
         monitor.record_failure(COMMANDS, Unreachable("refused"))
     assert not monitor.unreachable
     monitor.record_failure(COMMANDS, NotReady("its map is older"))
-    for at in (REPORT_UNREACHABLE_AFTER, 2 * REPORT_UNREACHABLE_AFTER - 0.1):
+    for at in (FAILURE_TIMEOUT, 2 * FAILURE_TIMEOUT - 0.1):
         now[0] = at
         monitor.record_failure(COMMANDS, Unreachable("refused"))
     assert not monitor.unreachable, "a reply reset the timer"
-    now[0] = 2 * REPORT_UNREACHABLE_AFTER
+    now[0] = 2 * FAILURE_TIMEOUT
     monitor.record_failure(COMMANDS, Unreachable("refused"))
     assert monitor.unreachable == (COMMANDS,)
     monitor.reset(COMMANDS)
@@ -38,8 +38,8 @@ def test_out_of_memory_is_tracked_per_link(
     link: ReplicationLink,
 ) -> None:
     now = [0.0]
-    monitor = LinkMonitor(lambda: now[0])
-    for at in (0.0, REPORT_UNREACHABLE_AFTER):
+    monitor = LinkMonitor(lambda: now[0], FAILURE_TIMEOUT)
+    for at in (0.0, FAILURE_TIMEOUT):
         now[0] = at
         monitor.record_failure(link, OutOfMemory("no memory for 4096 more bytes"))
         for other in {COMMANDS, CHANGES, SNAPSHOTS} - {link}:

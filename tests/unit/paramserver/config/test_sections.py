@@ -64,6 +64,15 @@ def test_timeout_and_session_timeout_defaults_depend_on_each_other() -> None:
     assert rejection(ClusterConfig, timeout=2.0, session_timeout=3.0).startswith("session_timeout:")
 
 
+def test_longer_failure_timeout_raises_the_other_timeouts() -> None:
+    for seconds, others in (1, (4, 10)), (2, (4, 10)), (15, (30, 75)):
+        cluster = ClusterConfig(failure_timeout=seconds)
+        assert (cluster.session_timeout, cluster.timeout) == others
+        assert ClusterConfig.model_validate(cluster.model_dump(mode="json")) == cluster
+    for values in {"failure_timeout": 0.5}, {"failure_timeout": 5.0, "timeout": 10.0}:
+        assert rejection(ClusterConfig, **values).startswith("failure_timeout:")
+
+
 def test_microbatches_raise_the_minibatch_unless_it_is_given() -> None:
     assert TrainConfig(microbatches=200).batch_size == 200
     assert TrainConfig(microbatches=2).batch_size == 128
