@@ -51,14 +51,20 @@ class CodecRunner:
         base: np.ndarray | None = None,
         residual: np.ndarray | None = None,
     ) -> None:
-        """Encode `values` into `payload`, as `paramserver_kernels.ops.codecs.encode` describes."""
+        """Compress the array `values` with `codec`, and write the resulting bytes to `payload`.
+
+        `paramserver_kernels.ops.codecs.encode` describes `base` and `residual`.
+        """
         with self._launcher(codec.name, values.size) as launch:
             encode(launch, codec, values, payload, base=base, residual=residual)
 
     def decode(
         self, codec: Codec, payload: np.ndarray, out: np.ndarray, *, base: np.ndarray | None = None
     ) -> None:
-        """Decode `payload` into `out`, as `paramserver_kernels.ops.codecs.decode` describes."""
+        """Decompress the bytes in `payload` with `codec`, and write the values to the array `out`.
+
+        `paramserver_kernels.ops.codecs.decode` describes `base`.
+        """
         with self._launcher(codec.name, out.size) as launch:
             decode(launch, codec, payload, out, base=base)
 

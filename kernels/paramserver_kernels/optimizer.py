@@ -190,7 +190,10 @@ class OptimizerRunner:
             raise KernelError(f"an update's step must be at least 1, got {update.step}")
 
     def _self_test(self, kernel: "OptimizerKernel") -> bool:
-        """Return True if the kernel and the reference are bit-identical over three steps."""
+        """Return True if the OpenCL optimizer and its NumPy reference agree bit for bit on test data.
+
+        Both take three steps with the same random weights and gradients.
+        """
         rng = np.random.default_rng(7)
         size = 4096 + 13
 
@@ -221,7 +224,10 @@ class OptimizerRunner:
 
 
 def _has_safe_constants(spec: OptimizerSpec) -> bool:
-    """Return True if these hyperparameters cannot make a bounded update overflow."""
+    """Return True if an optimizer's hyperparameters are moderate enough to rule out overflow.
+
+    This assumes that the weights and gradients are bounded in magnitude too.
+    """
     return (
         max(spec.weight_decay, spec.l1) <= MAX_SAFE_FACTOR
         and (spec.epsilon >= MIN_SAFE_EPSILON or spec.name in ("sgd", "momentum", "nesterov"))

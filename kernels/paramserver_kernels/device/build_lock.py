@@ -49,7 +49,10 @@ def build_lock(
 
 
 def cache_key(info: DeviceInfo, *sources: str) -> str:
-    """Return a hash of the device, its driver, its target CPU and `sources`, for cache file names."""
+    """Return a hash that identifies the kernels compiled from `sources` for a device.
+
+    The hash names cache files. It changes with the device, its driver and the CPU that it compiles for.
+    """
     import pyopencl as cl  # lazy: hosts without pyopencl use NumPy
 
     built_for = cache_name(info.target, host_isa_level())

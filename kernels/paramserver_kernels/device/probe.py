@@ -139,7 +139,10 @@ def _read(path: Path) -> ProbeResult | None:
 def _run_child(
     subject: str, arguments: Sequence[str], on_progress: ProgressCallback
 ) -> ProbeResult:
-    """Run the self-test process, killing it after `PROBE_TIMEOUT`, and return its result."""
+    """Test OpenCL in a child process, so that a driver's crash cannot end this process.
+
+    The function returns the child's result, and kills the child after `PROBE_TIMEOUT` seconds.
+    """
     start_time = time.monotonic()
     # The child must import this copy of the package. It sees EOF on the pipe if this process dies.
     package_root = str(Path(__file__).parents[2])

@@ -53,7 +53,7 @@ _lock = threading.Lock()
 
 @dataclass(frozen=True)
 class PoclState:
-    """How PoCL was configured in this process."""
+    """Records which CPU this process told PoCL, the OpenCL driver for CPUs, to compile for."""
 
     name: str
     """The target CPU, or `NATIVE_CPU`."""

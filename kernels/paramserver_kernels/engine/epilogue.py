@@ -34,7 +34,10 @@ class Epilogue(NamedTuple, Generic[A_co]):
 
     @property
     def names(self) -> tuple[str, str]:
-        """The name of the activation to apply, and of the activation whose derivative is applied."""
+        """The names of two activations: one to apply, and one whose derivative scales the result.
+
+        An activation that is not needed is "identity".
+        """
         return self.activation, "identity" if self.derivative is None else self.derivative[0]
 
     @property

@@ -235,7 +235,7 @@ def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
 
 
 def _contiguous_taps(window: Window) -> int:
-    """Return how many filter taps read contiguous memory in the NHWC layout."""
+    """Return how many adjacent positions of a filter row read contiguous memory in the NHWC layout."""
     return window.size[1] if window.dilation[1] == 1 else 1
 
 

@@ -91,7 +91,10 @@ def attention_gradient(
 def _check(
     op_name: str, qkv: Array, out: Array, saved: Array, heads: int, causal: bool, mask: Array | None
 ) -> tuple[tuple[float, ...], int, int]:
-    """Validate the shapes, and return the kernel's scalars, item count and grain size."""
+    """Validate the array shapes of an attention operation, and return its launch arguments.
+
+    These are the kernel's scalar arguments, and the `items` and `grain` for `Engine.run`.
+    """
     if len(out.shape) != 3 or 0 in out.shape:
         raise KernelError(f"{op_name}: expected shape [B,T,D], got {list(out.shape)}")
     batch, steps, features = out.shape

@@ -162,7 +162,7 @@ def hinge_reference(
 
 
 def _store_rows(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
-    """Write each example's loss and correctness flag to the workspace."""
+    """Write each example's loss, and a flag for a correct prediction, to the scratch array `rows`."""
     count = len(losses)
     flat = rows.reshape(-1)
     flat[:count] = losses

@@ -188,7 +188,7 @@ def _runs_whole_sequences(engine: Engine, units: int) -> bool:
 def _run_sequences(
     engine: Engine, operation: Operation, arrays: tuple[Array | None, ...], scalars: tuple[Any, ...]
 ) -> None:
-    """Enqueue a kernel that computes all time steps."""
+    """Enqueue an LSTM kernel that computes all time steps of its sequences in one launch."""
     units, batch, steps, *_ = scalars
     work = batch * steps * 4 * units * units / FMAS_PER_NS
     engine.run(operation, arrays, scalars, items=-(-batch // ITEM_ROWS), work=work)

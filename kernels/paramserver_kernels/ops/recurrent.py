@@ -239,7 +239,7 @@ def recurrent_gradient(
 
 @dataclass(frozen=True)
 class _Step:
-    """The mask and the scalars, which every kernel in recurrent.cl takes after its other arrays."""
+    """The arguments that all kernels in recurrent.cl share, such as the mask and the time step."""
 
     mask: np.ndarray | None
     units: int

@@ -390,7 +390,10 @@ def sparse_embedding_gradient_reference(
 def interactions_reference(
     x: np.ndarray, out: np.ndarray, fields: int, units: int, rank: int, pad: int
 ) -> None:
-    """Sum the dot products of all pairs of fields, computed as (sum(x)^2 - sum(x^2)) / 2."""
+    """Compute a factorization machine's interactions: the sum of the dot products of all field pairs.
+
+    A field is one feature's embedding. The sum is computed as (sum(x)^2 - sum(x^2)) / 2.
+    """
     out[:, :pad] = 0
     out[:, pad:] = (x.sum(axis=1) ** 2 - (x**2).sum(axis=1)).sum(axis=2) / 2
 
