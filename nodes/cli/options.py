@@ -62,7 +62,7 @@ class LaunchOptions:
     memory: Annotated[str | None, peer_option("Memory per peer, with --on, such as 4G.")] = None
 
     def flags(self) -> dict[str, object]:
-        """Return the keys that these options set; None means unset.
+        """Return the configuration keys that these options set, with None for an absent option.
 
         Raises:
             UserError: A count is neither a number nor a range.
@@ -92,7 +92,10 @@ class RunOptions(LaunchOptions):
     set_: Sets = None
 
     def flags(self) -> dict[str, object]:
-        """Like `LaunchOptions.flags`; also raises `UserError` if the options name two clusters."""
+        """Return the configuration keys that these options set, with None for an absent option.
+
+        The method raises `UserError` if both ``--join`` and ``--zookeeper`` are given.
+        """
         check_single_cluster(self.join, self.zookeeper)
         return super().flags() | {
             "train.microbatches": self.microbatches,

@@ -140,9 +140,9 @@ class Foreground:
         return target, checkpoint
 
     def run(self, session: Session[Any], prepare: Callable[[], None], *, linger: float) -> None:
-        """Prepare and run a session, which stops gracefully on a signal.
+        """Call ``prepare``, and then train with ``session``, stopping gracefully on a signal.
 
-        Its status page stays open for ``linger`` seconds if someone is watching.
+        If someone is watching, the status page stays open for ``linger`` seconds afterward.
         """
         if linger and self._watched:
             call_at_exit(lambda: session.linger(linger))

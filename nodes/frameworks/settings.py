@@ -73,9 +73,9 @@ def load_script_config(
 
 
 def stored_script_config(checkpoint: Checkpoint) -> ScriptConfig:
-    """Return the settings that are stored in a checkpoint.
+    """Return the settings of ``paramserver run`` that are stored in a checkpoint.
 
-    The errors are as in `load_script_config`.
+    The function raises `BadCheckpoint` if the checkpoint does not belong to a script's run.
     """
     if not checkpoint.spec.runs_script:
         raise BadCheckpoint(

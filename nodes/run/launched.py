@@ -115,7 +115,7 @@ class LaunchedPeers:
             result.replaced_peers = self.supervisor.replaced
 
     def spec(self, plan: Plan[Task]) -> RunSpec:
-        """Return the run's specification, which lets it start once the minimum of peers has joined."""
+        """Return the run's specification, which lets it start once enough of its peers have joined."""
         build = partial(plan.spec, min_workers=self._min_workers, min_shards=self._min_shards)
         spec = build(workers=self._min_workers)
         # A fixed number of microbatches must leave one for each peer that may come.

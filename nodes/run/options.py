@@ -91,9 +91,9 @@ def count_options(cluster: ClusterConfig) -> list[str]:
 
 
 def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str, ...]:
-    """Return the options that a resume command needs, because a checkpoint does not supply them.
+    """Return the options to include in the command that resumes a run, such as ``--join``.
 
-    See `nodes.run.resume.restorable_keys`.
+    These are the settings that are not restored from a checkpoint.
     """
     cluster, launch = settings.cluster, non_default_keys("launch", settings.launch)
     values: dict[str, object] = {"--join": join, AUTH_FILE: cluster.zookeeper.auth_file}

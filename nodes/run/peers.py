@@ -73,7 +73,7 @@ def _check_local_resources(launch: LaunchConfig, count: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """The job that starts a run's peers, and the names of those that are workers."""
+    """The peers that a run starts: the job that launches them, and which of them are workers."""
 
     job: LaunchJob
     workers: frozenset[str]
@@ -85,7 +85,10 @@ class Peers:
 
 
 class Launch(NamedTuple):
-    """A run's peers, their connected launcher, and the host that `Launcher.connect` returned."""
+    """What a run needs to start its peers: their description, and a connected `Launcher`.
+
+    ``host`` is the address at which the peers can reach this machine.
+    """
 
     peers: Peers
     launcher: Launcher
@@ -242,7 +245,7 @@ def _cuda_devices(workers: int, share: float) -> list[str]:
 
 
 def _inherited_keys(settings: RunSettings) -> dict[str, object]:
-    """Return the keys that all of a run's launched peers get."""
+    """Return the configuration values that a run passes on to every peer that it starts."""
     cluster, device = settings.cluster, settings.device
     timeouts = ("timeout", "session_timeout", "failure_timeout", "recovery_timeout")
     shared = ("name", *timeouts, "replicas", "shard_memory")

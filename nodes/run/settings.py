@@ -113,7 +113,7 @@ class DilocoConfig(Section):
     grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
 
     def build_optimizer(self) -> Optimizer:
-        """Return the outer optimizer."""
+        """Return DiLoCo's outer optimizer, with which the shards apply the workers' mean update."""
         schedule, n = [], 0
         while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
             schedule.append((n, round(limit, 3)))
@@ -122,7 +122,7 @@ class DilocoConfig(Section):
         return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=momentum)
 
     def build_spec(self) -> DilocoSpec:
-        """Return how the workers synchronize."""
+        """Return the `DilocoSpec`, which tells the workers how to synchronize with the shards."""
         return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
 
 

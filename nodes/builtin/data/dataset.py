@@ -102,7 +102,7 @@ class Dataset:
 
     @property
     def manifest(self) -> Manifest:
-        """The list of the blocks, and statistics of the data."""
+        """The manifest, which lists the dataset's files of rows (blocks) and its statistics."""
         return self.store.manifest
 
     @cached_property
@@ -195,7 +195,7 @@ class Dataset:
         return self.train.class_counts()
 
     def order(self, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-        """Return the indices of all of an epoch's training rows, in the order of `minibatch`."""
+        """Return the indices of the training rows in the order in which the given epoch visits them."""
         return self._order(seed, epoch).rows(0, self.examples)
 
     def buffers(self, rows: int) -> tuple[Floats, Labels]:

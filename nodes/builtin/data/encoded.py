@@ -178,7 +178,7 @@ class Encoded:
         return int(self.dense.shape[1]) + (0 if self.sparse is None else self.sparse.width or 0)
 
     def id_batch(self) -> IdBatch | None:
-        """Return the ids; None if these are not the inputs of a sparse model."""
+        """Return the rows' ids, which a sparse model looks up, or None if the rows have no ids."""
         if self.sparse is None or self.sparse.width is not None:
             return None
         return IdBatch.of(self.sparse.indptr, self.sparse.indices, self.sparse.values)

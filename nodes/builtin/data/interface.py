@@ -75,7 +75,10 @@ class Source(ABC):
 
     @abstractmethod
     def read(self, schema: Schema, options: InputOptions) -> AbstractContextManager[ModelInputs]:
-        """Preprocess the data as the model with this ``schema`` was trained."""
+        """Open the data as inputs for a trained model, preprocessed like that model's training data.
+
+        ``schema`` is the description of the training data that is stored with the model.
+        """
 
 
 class Preparation(NamedTuple):

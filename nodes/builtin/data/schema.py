@@ -100,7 +100,7 @@ class Schema:
 
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
-        """The first feature and the shape of each image in an example."""
+        """The position of each image among an example's features: its first index, and its shape."""
         if self.tabular is not None:
             return self.tabular.images
         return ((0, self.shape),) if len(self.shape) in (2, 3) else ()

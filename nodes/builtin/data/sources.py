@@ -176,7 +176,7 @@ def load_dataset(
 
 
 def _identify(config: DataConfig) -> object:
-    """Return the identity of the files that training reads; see `load_prepared`."""
+    """Return a value that changes whenever the training data's files change, for use in a cache key."""
     urls = [path for path in config.paths if isinstance(path, ObjectUrl)]
     if urls and config.sql is None:  # ETags need no download, but a query may name further files
         files = identify_files(path for path in config.paths if not isinstance(path, ObjectUrl))

@@ -36,7 +36,10 @@ SHORTHANDS = {"label": "data.label", "device": "device.select", **PEER_KEYS}
 def sort_sources(
     caller: str, recipe: RecipeSource | InMemoryData | None, data: InMemoryData | None
 ) -> tuple[RecipeSource | None, InMemoryData | None]:
-    """Return (recipe, data) from the arguments of ``caller``, whose first argument may be either.
+    """Work out whether the user passed a recipe, in-memory data or both, and return (recipe, data).
+
+    The first argument of an API function such as `paramserver.train` may be either. ``caller`` is that
+    function's name, for error messages.
 
     Raises:
         UserError: There is neither, the data is given twice, or a type is wrong.
@@ -172,7 +175,7 @@ class RecipeArguments:
 
 
 def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:
-    """Return a recipe as a plain dict; peer counts in ``flags`` replace the recipe's."""
+    """Convert a recipe to a dict, without the peer counts that the options in ``flags`` override."""
     document = recipe.dump_explicit()
     if "cluster" in document:
         document["cluster"] = without_counts(document["cluster"], flags)

@@ -58,7 +58,7 @@ def _save(task: RecipeTask, path: Path, weights: Floats, rows: Mapping[str, Mapp
 
 @dataclass(frozen=True)
 class _FileReader:
-    """A `RowReader` of a model file."""
+    """Reads the rows of sparse tables from a saved model file, as a `RowReader`."""
 
     tables: Mapping[str, MappedRows]
 

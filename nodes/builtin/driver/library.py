@@ -265,7 +265,7 @@ class Runner:
 
 
 class _TrainCall(Runner):
-    """The runner of `train`, whose error messages name that function."""
+    """The `Runner` that `paramserver.train` uses, so that error messages name that function."""
 
     _caller = "paramserver.train"
 

@@ -130,7 +130,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
 
 
 def without_operators_rate(checkpoint: Checkpoint) -> Checkpoint:
-    """Return the checkpoint without the learning rate that ``paramserver runs set`` gave the run.
+    """Return a copy of a checkpoint without the learning rate that was set by ``paramserver runs set``.
 
     `recipe_of` has already moved that rate into the recipe. If the checkpoint kept it, it would
     override a rate from ``--set``.
@@ -139,7 +139,10 @@ def without_operators_rate(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `data` section, with the paths of saved in-memory data updated if the run moved."""
+    """Return the recipe's `data` section, with paths corrected if the run's directory has moved.
+
+    This concerns only the files in that directory to which in-memory training data was saved.
+    """
     home, moved = owning_directory(checkpoint), dict(data)
     for key in SOURCE_KEYS:
         path = parse_location(data[key] or "")

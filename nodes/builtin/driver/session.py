@@ -1,4 +1,4 @@
-"""The session of a recipe's run; shared by the commands and `paramserver.train`."""
+"""Prepares and runs the training of a recipe, for both the command line and `paramserver.train`."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _base_schema(recipe: Recipe, checkpoint: Checkpoint | None) -> Schema | None
 
 
 class TrainingSession(Session[RecipeTask]):
-    """The run of a recipe; see `Session` for the arguments."""
+    """A `Session` that trains the built-in model that a recipe describes."""
 
     def prepare(
         self,

@@ -1,4 +1,4 @@
-"""The `Task` of the built-in models: a recipe with its dataset and model."""
+"""Adapts a recipe, with its dataset and model, to the `Task` interface through which runs train."""
 
 from __future__ import annotations
 
@@ -71,7 +71,10 @@ class RecipeTask:
 
     @cached_property
     def untrained_loss(self) -> float | None:
-        """The reference loss for divergence detection; None if there is none."""
+        """The loss of an untrained model, with which later losses are compared to detect divergence.
+
+        It is None if the model's loss function has no such reference.
+        """
         return untrained_loss(self.model, self.dataset, self.recipe.seed, self.class_weights)
 
     def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
@@ -88,7 +91,7 @@ class RecipeTask:
         )
 
     def model_info(self) -> bytes:
-        """Return the dataset's manifest, with the schema that the model file gets."""
+        """Return the dataset's serialized manifest, including the schema to store with the model."""
         dataset = self.dataset
         return dataset.manifest.model_copy(update={"data_schema": dataset.schema}).to_bytes()
 
@@ -238,7 +241,7 @@ class RecipeTask:
     def solver(
         self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
     ) -> RunSolver | None:
-        """Return the batch optimizer that ``train.solver`` names, if any."""
+        """Return the full-batch solver that ``train.solver`` names, such as L-BFGS, or None."""
         if not spec.uses_solver:
             return None
         from nodes.builtin.solvers.distributed.run import RecipeSolver

@@ -49,7 +49,7 @@ class InputBatches:
 
 @contextlib.contextmanager
 def open_inputs(data: Any, schema: Schema, options: InputOptions) -> Iterator[InputBatches]:
-    """Open data like `read_for_model`, and divide it into the batches of a forward pass."""
+    """Open data as a trained model's preprocessed inputs, in batches that each fit one forward pass."""
     with read_for_model(data, schema, options) as inputs:
         batches = (batch for x, y in inputs.chunks for batch in _split(x, y))
         yield InputBatches(inputs.rows, batches, inputs.files)

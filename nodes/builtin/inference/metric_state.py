@@ -98,7 +98,7 @@ def compute_state(
 
 
 def merge_states(states: Sequence[MetricState]) -> MetricState:
-    """Merge the states of one or more consecutive batches, given in row order."""
+    """Combine the evaluation statistics of consecutive batches, given in row order, into one state."""
     rows = sum(state.rows for state in states)
     pairs, inverse = np.unique(
         np.concatenate([state.pairs for state in states]), return_inverse=True

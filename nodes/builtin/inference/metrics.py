@@ -145,7 +145,11 @@ def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32]) -> float | None:
 
 
 def _binary_auc(scores: Doubles, positive: npt.NDArray[np.bool_]) -> float | None:
-    """Return the fraction of (positive, negative) pairs ranked correctly; a tie counts as half."""
+    """Return the ROC AUC of a binary classifier, or None if only one class occurs.
+
+    The AUC is the fraction of (positive, negative) pairs that are ranked correctly. A tie counts as
+    half.
+    """
     _, ranks = np.unique(scores, return_inverse=True)
     positives = np.bincount(ranks[positive], minlength=len(scores))
     negatives = np.bincount(ranks[~positive], minlength=len(scores))

@@ -128,7 +128,10 @@ def _display_name(name: str) -> str:
 
 
 def main_metrics(result: Result) -> dict[str, float | None]:
-    """Return a run's test metrics by display name, without the details of built-in models."""
+    """Return the test metrics to show in a run's summary, by display name.
+
+    For a built-in model these are a few headline metrics, and for any other model all of its metrics.
+    """
     metrics = result.metrics
     if "macro" in metrics:
         return {"accuracy": result.accuracy, "loss": result.test_loss}

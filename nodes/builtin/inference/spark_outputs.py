@@ -48,7 +48,7 @@ class SparkOutputs:
 
     @property
     def types(self) -> dict[str, str]:
-        """The Spark SQL type of each output."""
+        """The Spark SQL type of each output column, such as "prediction"."""
         if not self.classes:
             return {"prediction": "double" if self._model.schema.outputs == 1 else "array<double>"}
         kind = {float: "double", bool: "boolean", str: "string"}[type(self.classes[0])]

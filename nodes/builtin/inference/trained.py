@@ -238,7 +238,7 @@ class TrainedModel:
         return np.concatenate([*batches, *self.predict_batches(x, sql=sql)])
 
     def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Floats]:
-        """Yield the result of `predict` in consecutive batches, for tabular data larger than memory."""
+        """Predict like `predict`, but yield the results in batches, for data larger than memory."""
         return map(self.postprocess, self.iter_outputs(x, sql=sql))
 
     def predict_classes(self, x: Inputs, *, sql: str | None = None) -> npt.NDArray[Any]:
@@ -291,7 +291,7 @@ class TrainedModel:
     def iter_outputs(
         self, x: Inputs, forward: Forward | None = None, *, sql: str | None = None
     ) -> Iterator[Doubles]:
-        """Yield the result of `compute_outputs` in consecutive batches."""
+        """Yield the model's raw outputs for the data ``x``, such as logits, one batch at a time."""
         with open_inputs(x, self.schema, self.input_options(sql=sql)) as inputs:
             for outputs, _ in self.run_batches(inputs, forward):
                 yield outputs
@@ -299,7 +299,7 @@ class TrainedModel:
     def run_batches(
         self, inputs: InputBatches, forward: Forward | None = None
     ) -> Iterator[tuple[Doubles, Labels | Doubles | None]]:
-        """Yield the result of `run_preprocessed` for each batch, with the batch's labels."""
+        """Run the model on each batch of preprocessed ``inputs``; yield its outputs and the labels."""
         start = 0
         for features, labels, ids in inputs.batches:
             yield self.run_preprocessed(features, forward, start, ids=ids), labels

@@ -135,7 +135,11 @@ class Planner:
         return [self._tuned(variant, size) for size in sizes for variant in self.variants.usable]
 
     def _tuned(self, variant: Variant, workers: int) -> Option:
-        """Predict a variant on ``workers`` workers, after tuning its microbatches or local steps."""
+        """Predict the speed of one way to train (``variant``) on ``workers`` workers.
+
+        The number of microbatches, or with DiLoCo of local steps, is first adapted to that many
+        workers.
+        """
         spec = variant.spec
         if spec.diloco is None:
             tuned = self._with_microbatches(spec, workers)
@@ -152,7 +156,10 @@ class Planner:
         return _first_within(MIN_GAIN_OF_LOCAL_STEPS, options)
 
     def _with_microbatches(self, spec: RunSpec, workers: int) -> RunSpec:
-        """Give each worker a microbatch in BSP, as far as the batch size allows."""
+        """Return ``spec`` with a microbatch for each worker, as far as the batch size allows.
+
+        Only BSP runs have microbatches, so any other specification is returned unchanged.
+        """
         if spec.table.consistency != "bsp":
             return spec
         task = self.variants.task

@@ -36,7 +36,7 @@ MIN_CALLS = 3
 
 @dataclass(frozen=True)
 class _LocalBlobs:
-    """A `paramserver.training.task.BlobFetcher` of the driver's own files."""
+    """Reads dataset files from the local disk, in place of a worker's `BlobFetcher`."""
 
     files: Mapping[str, Path]
 

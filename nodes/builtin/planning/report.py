@@ -1,4 +1,4 @@
-"""A plan as JSON, and as text for a terminal."""
+"""Formats the result of ``paramserver plan`` as JSON, or as text for a terminal."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class PlanReport:
         return ["paramserver", "train", *self.arguments, *self.cluster_options, *sets]
 
     def document(self) -> dict[str, Any]:
-        """Return the JSON document, in seconds, bytes and bits per second."""
+        """Return the plan as a JSON-serializable dict, in seconds, bytes and bits per second."""
         plan, planner, link = self.plan, self.planner, self.planner.link
         timings = planner.timings
         codecs = {name: codec._asdict() for name, codec in timings.codecs.items()}

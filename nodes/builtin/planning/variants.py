@@ -67,7 +67,9 @@ def spec_of(recipe: Recipe, dataset: Dataset, settings: Settings) -> RunSpec:
 
 
 def find_variants(recipe: Recipe, dataset: Dataset) -> Variants:
-    """Return the variants of a recipe. They keep its compression and its local steps, if it has any.
+    """Return the combinations of training mode and compression that the planner compares for a recipe.
+
+    If the recipe sets its own compression or local steps, all combinations keep those settings.
 
     Raises:
         UserError: The recipe is invalid, or the cost model does not cover it.

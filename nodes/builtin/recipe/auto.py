@@ -167,7 +167,7 @@ def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
 
 
 def _load_validated(config: DataConfig, load: Callable[[DataConfig], Dataset]) -> Dataset | None:
-    """Load a dataset with a validation split; None if it has too few rows for one."""
+    """Load a dataset with some rows held out for validation, or return None if it has too few rows."""
     try:
         dataset = load(config.model_copy(update={"validation": VALIDATION}))
     except EmptySplit:

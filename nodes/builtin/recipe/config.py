@@ -355,7 +355,7 @@ class Recipe(RunSettings, _LeadingKeys):
 
     @property
     def scheduled_train(self) -> TrainConfig:
-        """The `train` section as the learning rate schedule sees it.
+        """The `train` section to use when computing the learning rate schedule.
 
         In DiLoCo a schedule counts every minibatch, so ``local_steps`` is 1 there.
         """

@@ -63,7 +63,7 @@ class DataSize:
 
     @classmethod
     def of(cls, dataset: Dataset) -> DataSize:
-        """Measure a dataset."""
+        """Return the sizes of a dataset from which its default model and settings are chosen."""
         count = min(dataset.examples, 256, max(SAMPLE_VALUES // max(dataset.features, 1), 1))
         x, y = dataset.buffers(count)
         dataset.batch(np.arange(count), x, y)
@@ -72,7 +72,7 @@ class DataSize:
 
     @property
     def is_wide(self) -> bool:
-        """True if there are many features, and few rows for each."""
+        """True if the dataset has many features, and few training rows relative to their number."""
         return self.features >= max(WIDE_FEATURES, self.rows / WIDE_ROWS_PER_FEATURE)
 
 

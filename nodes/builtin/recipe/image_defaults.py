@@ -115,7 +115,9 @@ def _normalization(dataset: Dataset) -> list[Layer]:
 
 
 def _layers(schema: Schema, *, dropout: bool) -> list[Layer]:
-    """Return one branch for each image and one for the other features, and a head on all of them.
+    """Return the layers of the default model for data with images.
+
+    Each image gets a convolutional branch, and the last layers combine these with any other features.
 
     The layers depend only on the shapes, so that the weights fit other data of the same kind.
     """

@@ -104,7 +104,7 @@ def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[
 
 
 def _schedule(size: IdSize, given: TrainConfig) -> dict[str, int]:
-    """Return the batch size and the number of epochs.
+    """Return the default batch size and number of epochs for a sparse model.
 
     The batches are larger than for dense data, because each step of a sparse model costs more.
     """

@@ -1,4 +1,4 @@
-"""One attempt to train a trial: a training session on its own thread, in the trial's directory."""
+"""Trains one trial of a hyperparameter search, on its own thread and in its own directory."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def delete_weights(directory: Path) -> None:
 
 
 def place(recipe: Recipe, slot: int, slots: int) -> tuple[Recipe, set[int]]:
-    """Give the trial in ``slot``, one of ``slots`` simultaneous trials, its own ports and cores.
+    """Assign ports and CPU cores to a trial, so that it does not collide with concurrent trials.
 
-    Returns:
-        Its recipe, and the cores for its local peers; empty if they are not to be pinned.
+    The trial is number ``slot`` of the ``slots`` that run at once. The result is its adjusted recipe,
+    and the cores to which its local peers are pinned, which may be none.
     """
     update: dict[str, Any] = {
         name: section.model_copy(update={"port": section.port + slot})

@@ -38,7 +38,7 @@ class Display:
 
     @contextlib.contextmanager
     def starting(self, trial: Trial) -> Iterator[None]:
-        """Announce a trial. Inside the context, hide the messages that an earlier trial has printed."""
+        """Print that a trial is starting, and within the context suppress repeated messages."""
         echo(f"trial {trial.number}/{self._trials}: {format_point(trial.params)}")
         outer = copy_context()
 

@@ -80,7 +80,7 @@ def is_compared(epoch: int) -> bool:
 
 
 def ranked(trials: Iterable[Trial], *, maximize: bool) -> list[Trial]:
-    """Return trials from best to worst. Those that are done precede all others."""
+    """Sort trials from best to worst score, with completed trials ahead of pruned and failed ones."""
 
     def key(trial: Trial) -> tuple[int, float, float, int]:
         group = ("done", "pruned", "failed", "unfinished").index(trial.status)

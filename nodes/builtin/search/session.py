@@ -1,4 +1,4 @@
-"""One search from recipe to result; shared by the ``search`` command and `paramserver.search`."""
+"""Runs a hyperparameter search, for both the ``search`` command and `paramserver.search`."""
 
 from __future__ import annotations
 
@@ -100,7 +100,9 @@ class SearchSession:
         trials: int | None,
         prune: bool | None,
     ) -> None:
-        """Load the data, validate the points, and start the journal. None selects a default.
+        """Start a new search: load the data, validate the values to try, and create the journal.
+
+        ``sampler``, ``trials`` and ``prune`` may be None, which selects their defaults.
 
         Raises:
             UserError: The search, its data or one of its points is invalid.
@@ -122,7 +124,9 @@ class SearchSession:
         self._prepared = settings, variants
 
     def resume(self, sets: Sequence[str], flags: Mapping[str, object], trials: int | None) -> None:
-        """Read the journal and load the data; ``trials`` may extend the search.
+        """Continue an earlier search from its journal.
+
+        ``trials`` may raise its total number of trials.
 
         Raises:
             UserError: The journal is corrupt, or the recipe or the data has changed.

@@ -63,7 +63,7 @@ class Study:
                     self.tell(trial)
 
     def ask(self) -> Trial:
-        """Return the next trial, at a point that no other trial has."""
+        """Return the next trial, with hyperparameter values that no other trial has."""
         number, space = self._count + 1, self._settings.space
         with self._quiet():
             if self._settings.sampler == "grid":
@@ -124,7 +124,10 @@ class Study:
         return point, self._ask_for(point)
 
     def _ask_for(self, point: Point) -> Any:
-        """Return an Optuna trial at a given point. Optuna knows a listed value by its index."""
+        """Create an Optuna trial with the hyperparameter values in ``point``.
+
+        Optuna represents a value from a list of choices by its index in that list.
+        """
         self._study.enqueue_trial(
             {
                 key: point[key] if isinstance(one, Range) else one.index(point[key])

@@ -199,6 +199,6 @@ def _count_steps(recipe: Recipe, dataset: Dataset) -> int:
 
 
 def _data_key(recipe: Recipe) -> str:
-    """Return a text that is equal for recipes with the same prepared data."""
+    """Return a string that is equal for all recipes that can share one prepared dataset."""
     data = recipe.data.model_dump(mode="json", exclude={"augment"})
     return json.dumps([data, str(recipe.model.weights)])

@@ -59,7 +59,7 @@ class ConjugateGradient:
         )
 
     def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
-        """Request the dot product of the old and new gradients."""
+        """Request the dot product of the old and the new gradient, which `accept` needs."""
         return VectorRequest({}, [(point.gradient, gradient)])
 
     def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:

@@ -65,7 +65,7 @@ class AcceptedStep:
 
 
 class VectorRequest(NamedTuple):
-    """The vectors to create and the dot products to compute; see `Vectors.compute`."""
+    """The vectors and dot products that a descent method asks `Vectors.compute` to compute."""
 
     create: Mapping[str, Summands]
     dots: Sequence[Pair]

@@ -132,9 +132,10 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
 
 
 async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
-    """Wait until a stored run has ended, or until it turns out to be driven by its submitter.
+    """Wait until a run that the cluster stores has ended, after it was asked to stop.
 
-    A submitter does not read stop requests from the storage, so the caller must stop it directly.
+    The wait also ends if the process that submitted the run turns out to be driving it. That process
+    does not read stop requests from the storage, so the caller must stop it directly.
     """
     said = None
     while (state := found.state) and not state.ended and not (state.attached and found.driven):

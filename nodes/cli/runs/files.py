@@ -203,7 +203,7 @@ def attach(
 def _pick_up(
     command: Foreground, result: Result, spec: RunSpec, target: ClusterTarget, directory: Path
 ) -> None:
-    """Become the driver of a paused run."""
+    """Continue a run that paused when its driver died, with this process as its new driver."""
     from nodes.builtin import Dataset, SuccessorSession
     from nodes.errors import DataError
 

@@ -149,7 +149,10 @@ class Found(NamedTuple):
 
 
 async def look_up(runs: StoredRuns, name: str, *, stored: bool = True) -> Found:
-    """Look a run up in the coordinator and, if ``stored``, in the storage."""
+    """Return what the cluster knows about the run ``name``, and whether its driver is alive.
+
+    The coordinator is always asked. The cluster's storage is asked too if ``stored`` is true.
+    """
     state = await runs.state(name) if stored else None
     document, spec = await read_submitted(runs.coordinator.records, name)
     members = await runs.coordinator.members.read()

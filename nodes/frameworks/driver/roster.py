@@ -154,7 +154,8 @@ class Roster:
         """Queue a worker's new output lines for the user, or keep them in case the worker fails.
 
         All workers print much the same, so the user sees only one of them. Before training, that is the
-        first launched worker that prints anything. After training, it is the finisher.
+        first launched worker that prints anything. After training, it is the worker that runs the rest
+        of the script.
         """
         report = worker.report
         lines = report.lines[max(worker.lines - report.first_line, 0) :]
@@ -308,5 +309,5 @@ class Roster:
                 )
 
     def dismiss(self, end: ScriptEnd) -> None:
-        """Answer every further report of any worker with the directive to exit."""
+        """Make the driver answer all further reports of workers with an instruction to exit."""
         self._dismissal = self._dismissal or end

@@ -1,4 +1,4 @@
-"""Leads one run of a script, from the start of its workers to the end of the code after its loop."""
+"""Drives one run of a user's script, from starting its workers until the script has ended."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ class ScriptSession(Session[ScriptTask]):
 
     @contextlib.asynccontextmanager
     async def _stopping_on_failure(self, service: ScriptService) -> AsyncIterator[None]:
-        """Watch for a failure of the script that restarts cannot fix, and raise it from the block.
+        """Watch for a script failure that restarts cannot fix, and raise it from the ``with`` block.
 
         If training has started, the run is first stopped gracefully, so that it writes a checkpoint.
         """

@@ -283,10 +283,10 @@ class JaxRun(ScriptRun[Any]):
         self._state.load(weights, self._description.buffers, span)
 
     def _compute(self, sampler: Sampler, batch: Batch, out: Floats | None) -> Iterator[Any]:
-        """Yield a microbatch to the loop's body.
+        """Yield a microbatch to the script's training loop, which computes its gradient.
 
-        A worker's first microbatch is yielded twice. If the two losses differ, the loop has state of
-        its own, which other workers would lack.
+        A worker's first microbatch is yielded twice, as a check. If the two losses differ, the loop
+        keeps state of its own, which other workers would lack.
         """
         loaded = self._datasets[0].load(sampler.indices(batch), batch.seed)
         spare, self._repeated = None if self._repeated else duplicate(loaded), True

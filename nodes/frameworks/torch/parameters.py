@@ -115,9 +115,9 @@ class TorchParameters:
         return views
 
     def release(self) -> None:
-        """Drop the cached views of the transfer buffers.
+        """Drop the cached tensor views of the arrays through which weights and gradients travel.
 
-        The parameters keep the views that they use.
+        Parameters that are currently views of such an array stay valid.
         """
         self._views.clear()
 
@@ -171,7 +171,10 @@ class TorchParameters:
                 )
 
     def unused_ranges(self) -> tuple[tuple[int, int], ...]:
-        """Return the merged element ranges of the parameters that are not `used`."""
+        """Return the ranges of table elements whose parameters got no gradient in `backward`.
+
+        Adjacent ranges are merged.
+        """
         ranges: list[tuple[int, int]] = []
         for slot, used in zip(self._slots, self.used, strict=True):
             if not used and slot.start < slot.stop:
@@ -185,7 +188,10 @@ class TorchParameters:
             parameter.grad = None
 
     def detach(self, weights: Floats | None) -> None:
-        """Remove all hooks, and give the parameters their own copies of ``weights``, if any."""
+        """Disconnect the model from the run, by removing the gradient hooks from its parameters.
+
+        If ``weights`` is given, each parameter gets its own copy of its values in that array.
+        """
         self.release()
         self.clear_gradients()
         for hook in self._hooks:

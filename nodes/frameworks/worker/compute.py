@@ -174,7 +174,10 @@ class ScriptBackend:
     def build(
         self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
-        """Check that the run trains what this worker has described; see `Backend.build`."""
+        """Return this object as the run's `Compute`, together with the fingerprint of the run's data.
+
+        The method raises `UserError` if this worker's script does not match the run's script.
+        """
         if (difference := self._description.first_difference(description_of(spec))) is not None:
             raise UserError(f"this script does not match run {spec.name}: {difference}")
         self._seed = spec.seed

@@ -105,7 +105,7 @@ class DriverLink:
                 return reply
 
     async def fetch_weights(self, size: int) -> Floats:
-        """Download the final weights, float32 [size]; see `report` for the errors."""
+        """Download the run's final weights from the driver, as float32 [size]."""
         weights = aligned(size)
         for start in range(0, size, MAX_WEIGHTS_PER_FETCH):
             part = weights[start : start + MAX_WEIGHTS_PER_FETCH]

@@ -246,7 +246,7 @@ class WorkerPeer:
             raise root_cause(errors) from errors
 
     async def _report(self, peer: Peer, link: DriverLink, group: asyncio.TaskGroup) -> None:
-        """Report to the driver and follow its directives, until the script ends or must end."""
+        """Send periodic reports to the driver and obey its replies, until the script ends."""
         described, draining = False, None
         while self.dismissal is None:
             self._wake.clear()

@@ -112,7 +112,7 @@ def _add_to_path(directory: Path) -> None:
 
 
 class _Process:
-    """The process-wide state of a worker: signal handlers, forks and the exit."""
+    """Manages a worker's process while it runs a script: its signal handlers, forks and exit."""
 
     def __init__(self, worker: WorkerPeer, script: str) -> None:
         self._worker, self._script, self._pid = worker, script, os.getpid()

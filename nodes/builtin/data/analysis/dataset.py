@@ -17,7 +17,11 @@ With many duplicates, the test split likely holds copies of training examples.
 
 
 def analyze_dataset(dataset: Dataset) -> Analysis:
-    """Summarize the classes of all splits, and the inputs of a sample of the training rows."""
+    """Return the report of ``paramserver analyze`` for a dataset without named columns.
+
+    The class counts cover all splits. The statistics of the inputs come from a sample of the training
+    rows.
+    """
     splits: tuple[Split, ...] = (dataset.train, dataset.validation, dataset.test)
     size = min(len(dataset.train), max(SAMPLE_VALUES // dataset.features, 1))
     rows = np.sort(np.random.default_rng(0).choice(len(dataset.train), size, replace=False))

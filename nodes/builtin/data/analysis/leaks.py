@@ -1,4 +1,7 @@
-"""Finds columns that give the label away, alone or in a simple formula. NumPy only."""
+"""Detects label leakage: feature columns from which the label can be computed directly.
+
+A leak is a single column or a simple formula of several columns. This module needs only NumPy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The result of an analysis, and the summaries of values that it consists of."""
+"""The classes that hold the report of ``paramserver analyze``, such as each column's statistics."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class Analysis:
     warnings: list[str] = field(default_factory=list)
 
     def set_classes(self, counts: Mapping[str, int]) -> None:
-        """Set `classes`, and warn if they are imbalanced."""
+        """Store the number of rows in each class, and add a warning if the classes are imbalanced."""
         self.classes = dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
         present = [name for name, count in self.classes.items() if count]
         if len(present) < 2:

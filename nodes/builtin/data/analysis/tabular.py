@@ -86,9 +86,9 @@ def _describe_training(
     formats: Mapping[str, InferredType],
     sparse: bool | None,
 ) -> dict[str, Input]:
-    """Add a summary of each column to ``analysis``, with the steps that training would apply.
+    """Add a summary of each column to ``analysis``, with the steps that training would apply to it.
 
-    The result says how to read each column whose type is supported.
+    The function returns, for each column of a supported type, the `Input` that parses its values.
     """
     pipeline: FittedPipeline | None = None
     try:
@@ -189,7 +189,10 @@ def _count(analysis: Analysis, data: ParsedRows, inputs: Mapping[str, Input]) ->
 
 
 def _set_classes(analysis: Analysis, counts: Counter[str]) -> None:
-    """Set the class counts. As in training, "NA" among numbers is a missing label."""
+    """Store the number of rows of each label in ``analysis``.
+
+    If all other labels are numbers, a label such as "NA" is counted as missing, as it is in training.
+    """
     tokens = [text for text in counts if is_missing_token(text)] if only_numbers(counts) else []
     (column,) = (column for column in analysis.columns if column.use == "label")
     column.missing += sum(counts.pop(text) for text in tokens)
@@ -208,7 +211,7 @@ def _column_warnings(column: ColumnSummary, rows: int) -> list[str]:
 
 
 def _find_leaks(analysis: Analysis, values: Mapping[str, Value], label: str) -> list[Leak]:
-    """Return the leaks among the columns that training uses."""
+    """Return the feature columns from which the label can be computed directly (label leakage)."""
     target, classes = _as_numbers(values.get(label)), analysis.task == "classification"
     if target is None:
         return []

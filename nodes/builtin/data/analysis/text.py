@@ -65,7 +65,7 @@ def _columns(columns: Sequence[ColumnSummary], width: int, blocks: str) -> list[
 
 
 def _values(column: ColumnSummary, points: Sequence[str]) -> str:
-    """Return a column's quantiles or most frequent values."""
+    """Return a short text that shows a column's quantiles or its most frequent values."""
     if column.top is not None:
         if column.use == "identifier":
             return ", ".join(column.top)
@@ -112,7 +112,7 @@ def _classes(classes: Mapping[str, int], width: int, blocks: str) -> list[str]:
 
 
 def _training(analysis: Analysis, width: int) -> list[str]:
-    """Return what training does with the columns, grouped by treatment."""
+    """Return the report's lines that list the columns, grouped by how training preprocesses them."""
     groups: dict[str, list[str]] = {}
     for column in sorted(analysis.columns, key=lambda column: column.use != "feature"):
         if column.use != "label":

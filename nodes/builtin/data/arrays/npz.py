@@ -148,12 +148,12 @@ def read_xy(path: Path, splits: Sequence[str]) -> tuple[NamedArray, NamedArray]:
 
 
 def read_x(path: Path, splits: Sequence[str]) -> NamedArray:
-    """Read only the features; see `read_xy`."""
+    """Read the features of the first of ``splits`` that an .npz file contains, without the labels."""
     return _read(path, splits, "x")[0]
 
 
 def read_y(path: Path) -> tuple[tuple[int, ...], NamedArray]:
-    """Return the shape of the training features, and read only the labels; see `read_xy`."""
+    """Read an .npz file's training labels, and return them after the shape of the features."""
     x, y = _array_names(path, [TRAIN], "xy")
     return array_shape(path, x), NamedArray(f"{path}: array {y!r}", read_npz(path, [y])[y])
 
@@ -216,7 +216,9 @@ def looks_like_pixels(x: npt.NDArray[Any]) -> bool:
 
 
 def attach_labels(x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None) -> Examples:
-    """Pair validated features with class indices, or with targets if ``encoder`` is None.
+    """Combine the features ``x`` and the labels ``y`` into `Examples`.
+
+    ``encoder`` converts the labels to class indices. If it is None, they are regression targets.
 
     Raises:
         DataError: The row counts differ, or a label is invalid or unknown.

@@ -154,7 +154,7 @@ def _to_arrays(batch: Any, where: str) -> tuple[npt.NDArray[Any], npt.NDArray[An
 
 
 class _Spool:
-    """Collects the parts of one array in a temporary file, until its length and dtype are known."""
+    """Collects the parts of an array in a temporary file, until its length and dtype are known."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
         self._name, self._file = name, file

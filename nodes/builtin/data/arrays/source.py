@@ -1,4 +1,4 @@
-"""Arrays as a source: for training, and as the inputs of a trained model."""
+"""Loads data that is stored as arrays, either to train on it or to pass it to a trained model."""
 
 from __future__ import annotations
 
@@ -35,10 +35,13 @@ CHUNK_ROWS = 1024
 
 
 class ArraySource(Source):
-    """An .npz or .npy file, IDX images, a built-in dataset, or arrays in memory."""
+    """The data source for .npz and .npy files, IDX images, built-in datasets and arrays in memory."""
 
     def identify(self, config: DataConfig) -> object:
-        """Identify the files, including MNIST's even if the `data` section does not name them."""
+        """Return a hash that changes whenever one of the data's files changes, for use in a cache key.
+
+        For MNIST it covers the downloaded files, although the `data` section does not name them.
+        """
         paths = config.paths
         if config.kind == "mnist":
             paths.append(find_mnist(config))
@@ -47,13 +50,16 @@ class ArraySource(Source):
         return identify_files(paths)
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
-        """Prepare the arrays; see `Source.prepare`."""
+        """Split and preprocess the arrays for training, and write the result to the data cache."""
         loaders = {"digits": load_digits, "iris": load_iris, "mnist": load_mnist}
         return loaders.get(config.kind, npz.load_npz)(config)
 
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
-        """Scale the arrays. A label is a class name or, if no name is numeric, a class index."""
+        """Read the arrays as a trained model's inputs, scaled in the same way as its training data.
+
+        Each label must be a class name. If no class name is a number, a class index is accepted too.
+        """
         x: RawFeatures
         y = None
         if not options.labeled and not isinstance(self.data, Path):
@@ -95,14 +101,14 @@ def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedA
 def scaled_chunks(
     x: RawFeatures, y: Labels | None, schema: Schema
 ) -> Iterator[tuple[Encoded, Labels | None]]:
-    """Yield the result of `scale_rows` in chunks, each with its labels."""
+    """Yield the features ``x`` in chunks, scaled as the model expects, with their labels ``y``."""
     for start in range(0, len(x), CHUNK_ROWS):
         rows = slice(start, start + CHUNK_ROWS)
         yield Encoded(scale_rows(x[rows], schema, start)), None if y is None else y[rows]
 
 
 def scale_rows(raw: npt.NDArray[Any], schema: Schema, first_row: int = 0) -> Floats:
-    """Return raw features [rows, features] as a model's inputs.
+    """Scale raw features [rows, features] in the same way as a model's training data was scaled.
 
     Raises:
         DataError: A result is not a finite float32. The message counts rows from ``first_row``.
@@ -130,7 +136,7 @@ def _check_features(location: str, array: npt.NDArray[Any], schema: Schema) -> n
 
 
 def _to_array(x: Any, schema: Schema) -> RawFeatures:
-    """Return raw features [rows, features] of an array or of a list of rows."""
+    """Convert an array or a list of rows to a matrix [rows, features], without scaling its values."""
     if isinstance(x, Mapping):
         raise DataError("the model was trained without column names: pass an array of rows")
     try:

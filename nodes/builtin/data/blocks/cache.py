@@ -79,7 +79,7 @@ class EntryLock:
             os.utime(path)  # the time of last use
 
     def release(self) -> None:
-        """Allow the directory to be evicted."""
+        """Release the lock on this cache directory, so that the cache may delete it to free space."""
         self._close()
 
 
@@ -143,7 +143,7 @@ class Cache:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Convert an `OSError`, such as that of a full disk, to `NotReady`."""
+        """Wrap writes to the cache, raising `NotReady` for an `OSError` such as a full disk."""
         try:
             yield
         except OSError as error:
@@ -153,7 +153,11 @@ class Cache:
             ) from None
 
     def recall(self, key: str) -> tuple[str, bytes] | None:
-        """Return the hash and the record that `remember` stored under ``key``, or None."""
+        """Look up the prepared dataset that `remember` recorded for the data source ``key``.
+
+        The result is the dataset's hash and the bytes that were stored with it, or None if there is no
+        record.
+        """
         try:
             path = (self.directory / "sources" / key).resolve()
             return path.parent.name, path.read_bytes()

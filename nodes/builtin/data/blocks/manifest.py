@@ -1,4 +1,7 @@
-"""The manifest of a prepared dataset. Its content hash identifies the data."""
+"""The manifest of a prepared dataset, which lists its files of rows (blocks) and its statistics.
+
+The manifest's content hash identifies the dataset.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ SPLITS: tuple[SplitName, ...] = ("train", "validation", "test")
 
 
 class _Record(BaseModel):
-    """A part of a manifest."""
+    """The base class of the manifest's parts, which are immutable and reject unknown keys."""
 
     model_config = ConfigDict(
         frozen=True,
@@ -94,7 +97,7 @@ class Manifest(_Record):
 
     @property
     def blocks(self) -> list[BlockInfo]:
-        """The blocks of all splits."""
+        """The descriptions of the dataset's blocks (its files of rows), for all splits together."""
         return [block for split in SPLITS for block in self.splits[split].blocks]
 
     def to_bytes(self) -> bytes:

@@ -80,7 +80,7 @@ class Scatter:
         self._runs: list[_Run] = []
 
     def add(self, rows: Block) -> None:
-        """Add rows; raises `OSError` if they cannot be written."""
+        """Add rows to be shuffled. They are written to temporary files, which may raise `OSError`."""
         self.rows += len(rows)
         for run in self._buffer.add(rows):
             self._spill(run)
@@ -136,7 +136,10 @@ class _Run:
 
     @staticmethod
     def pop(runs: Sequence[_Run], keep: Sequence[int]) -> Block:
-        """Remove and return all but the first ``keep`` rows of each run."""
+        """Remove the last rows of several shuffled chunks, and return those rows as one block.
+
+        ``keep[i]`` rows remain in ``runs[i]``.
+        """
         counts = [run._left - left for run, left in zip(runs, keep, strict=True)]
         for run, left in zip(runs, keep, strict=True):
             run._left = left

@@ -47,7 +47,7 @@ class Split:
         return np.array(self._info.class_counts, np.int64)
 
     def buffers(self, rows: int) -> tuple[Floats, Labels]:
-        """Allocate zeroed arrays for ``rows`` examples; see `Dataset.buffers`."""
+        """Allocate zeroed arrays for the features and labels of ``rows`` examples."""
         return np.zeros((rows, self._schema.features), np.float32), self._label_buffer(rows)
 
     def read(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:

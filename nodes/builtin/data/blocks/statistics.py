@@ -39,14 +39,17 @@ class Moments:
         return Moments(count, self.mean + share * delta, variance, low, high)
 
     def scale(self) -> TargetScale:
-        """Return the standardization of the columns; a constant one maps to exactly 0."""
+        """Return the `TargetScale` that standardizes each column to mean 0 and variance 1.
+
+        A constant column is mapped to exactly 0.
+        """
         constant = self.low == self.high
         mean = np.where(constant, self.low, self.mean)
         std = np.where(constant, 1.0, np.sqrt(self.variance))
         return TargetScale(tuple(mean.tolist()), tuple(std.tolist()))
 
     def summary(self, scale: TargetScale | None) -> TargetSummary:
-        """Return the statistics of the columns after ``scale`` is applied."""
+        """Return each column's minimum, maximum and variance after standardizing it with ``scale``."""
         low, high, variance = self.low.tolist(), self.high.tolist(), self.variance
         if scale is not None:
             low, high = scale.apply(self.low).tolist(), scale.apply(self.high).tolist()

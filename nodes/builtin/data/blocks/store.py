@@ -36,7 +36,7 @@ It blocks for a bounded time, and is called from several threads. Its result is 
 
 
 def checksum(content: bytes | mmap.mmap) -> str:
-    """Return the `BlockInfo.checksum` of a block."""
+    """Return the checksum of a block file's content, with which damage to the file is detected."""
     return xxhash.xxh3_128(content).hexdigest()
 
 
@@ -76,7 +76,7 @@ class BlockStore:
         self._prefetcher: threading.Thread | None = None
 
     def path(self, digest: str) -> Path:
-        """Return the file of the manifest or of a block."""
+        """Return the cache path of the manifest or data block whose content hash is ``digest``."""
         return self._entry.path / (
             MANIFEST_FILE if digest == self.digest else digest + BLOCK_SUFFIX
         )
@@ -117,7 +117,10 @@ class BlockStore:
             return block
 
     def is_complete(self, verify: bool) -> bool:
-        """Return True if every block has a file of its size and, if ``verify``, of its checksum."""
+        """Return True if the files of all of the dataset's blocks exist and have the expected size.
+
+        With ``verify``, their checksums must match too.
+        """
         try:
             return all(
                 self._map(info) is not None

@@ -114,7 +114,10 @@ def with_edit(image: ImageFormat, step: StepConfig) -> ImageFormat:
 
 
 def default_resize(image: ImageFormat, sources: Sequence[MediaFile]) -> Step:
-    """Return the step that resizes to the median size, scaled down to `DEFAULT_AREA` pixels."""
+    """Return the default `resize` step for the image files ``sources``.
+
+    The step resizes to their median size, scaled down if necessary to at most `DEFAULT_AREA` pixels.
+    """
     size = np.median([traits.size for traits in _survey(sources, image.frames)], axis=0)
     size *= min(math.sqrt(DEFAULT_AREA / size.prod()), 1.0)
     return Step("resize", size=np.rint(size).clip(1, DEFAULT_AREA).astype(int).tolist())

@@ -91,7 +91,10 @@ def find_classes(directory: Path, *, video: bool | None = None) -> dict[SplitNam
 
 
 def _arrange(directory: Path, names: Sequence[str]) -> dict[SplitName, dict[str, str]]:
-    """Return the class of each file by split, from the files' relative paths."""
+    """Infer each file's split and class from the names of the directories in its relative path.
+
+    The result maps each split, such as "train", to the class of each of its files.
+    """
     depth = _skip_wrappers(names, 0)
     groups = _group(names, depth)
     splits = {name: split for name in groups if (split := _split_of(name))}

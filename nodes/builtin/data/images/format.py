@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 class ResizeImage(Section):
-    """Scales an image to `size`; `StepConfig` describes the modes."""
+    """A preprocessing step that scales an image to `size` by stretching, cropping or padding it."""
 
     type: Literal["resize"] = "resize"
     size: Size
@@ -133,7 +133,10 @@ class ImageFormat(Section):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """[height, width] for one gray image, otherwise [frames * channels, height, width]."""
+        """The shape of a decoded example, which is [frames * channels, height, width].
+
+        For a single grayscale image it is [height, width].
+        """
         assert self.size is not None
         planes = (self.frames or 1) * self.channels
         return self.size if planes == 1 else (planes, *self.size)
@@ -145,7 +148,7 @@ class ImageFormat(Section):
 
     @property
     def transform(self) -> Transform:
-        """The transform that normalizes the rows of `read`."""
+        """The `Transform` that normalizes the raw pixel values that `read` returns."""
         if (self.mean, self.std) == ((0.0,), (1.0,)):
             return Transform(scale=1 / 255)
         planes, area = (self.frames or 1) * self.channels, math.prod(self.shape[-2:])
@@ -217,7 +220,7 @@ class ImageFormat(Section):
 
 
 def decode(source: MediaFile, frames: int | None, min_side: int | None = None) -> Any:
-    """Return an iterable of the image, or of a video's frames; see `decoding.decode_image`."""
+    """Decode a file into a sequence of pictures: a single image, or ``frames`` frames of a video."""
     if frames is None:
         return [decoding.decode_image(source, min_side)]
     return decode_video(source, frames)
@@ -226,7 +229,11 @@ def decode(source: MediaFile, frames: int | None, min_side: int | None = None) -
 def decode_all(
     function: Callable[[MediaFile], T], sources: Sequence[MediaFile]
 ) -> tuple[dict[int, T], dict[int, str]]:
-    """Call a decoding function on threads; return its results and its errors, each by index."""
+    """Apply the decoding ``function`` to all ``sources`` in parallel threads.
+
+    The result is two dicts, keyed by the index of the source: the decoded values and the error
+    messages.
+    """
 
     def attempt(source: MediaFile) -> T | UnreadableError:
         try:

@@ -1,4 +1,4 @@
-"""Streams a directory of images or videos: into the cache for training, or through a model."""
+"""Loads a directory of images or videos, either to train on it or to pass it to a trained model."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
 
 
 class ImageSource(Source):
-    """A directory of images or videos, or a single such file."""
+    """The data source for a directory of images or videos, or for a single such file."""
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
-        """Prepare the directory; see `load_images`."""
+        """Decode and split the image or video files for training, and write them to the data cache."""
         return load_images(config)
 
     @contextlib.contextmanager
@@ -135,7 +135,7 @@ def find_split(directory: Path, split: SplitName, *, video: bool) -> LabeledFile
 
 
 def _fit(config: DataConfig, files: Sequence[str]) -> ImageFormat:
-    """Fit the pipeline to the training files, and print the result."""
+    """Choose how to decode, resize and normalize the training ``files``, and print these choices."""
     steps = list(config.pipeline)
     if config.image_size is not None:
         position = int(bool(steps) and steps[0].type in DECODING_STEPS)
@@ -166,7 +166,9 @@ def encode_labels(split: LabeledFiles, encoder: LabelEncoder) -> npt.NDArray[np.
 
 
 def model_format(path: Path, schema: Schema) -> ImageFormat:
-    """Return how a model reads image files, also if it was trained on arrays of pixels.
+    """Return the `ImageFormat` that converts image files to the inputs of a trained model.
+
+    For a model that was trained on arrays of pixels, the format is derived from its input shape.
 
     Raises:
         DataError: The model was not trained on images.

@@ -1,4 +1,4 @@
-"""Reports all unusable images and videos in one message."""
+"""Collects the images and videos that cannot be decoded, and reports them in one message."""
 
 from __future__ import annotations
 

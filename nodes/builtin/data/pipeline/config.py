@@ -250,7 +250,10 @@ class StepConfig(Section):
 
     @model_serializer(mode="plain")
     def _serialize(self) -> dict[str, Any]:
-        """Write only the keys that were set, since the others do not apply to this type."""
+        """Serialize a pipeline step with only the keys that were set explicitly.
+
+        Most other keys belong to other types of step.
+        """
         given = {key: value for key, value in self if key in self.model_fields_set}
         return {
             key: list(value) if isinstance(value, tuple) else value

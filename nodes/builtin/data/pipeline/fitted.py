@@ -92,7 +92,7 @@ class Column:
 
     @property
     def width(self) -> int:
-        """The number of features; 0 if the column is not yet features."""
+        """The number of model features in this column, or 0 if it needs more preprocessing."""
         if self.kind in ("dense features", "sparse features"):
             return self.steps[-1].width
         return int(self.kind == "feature")
@@ -184,7 +184,10 @@ class FittedPipeline(Section):
 
     @cached_property
     def schemas(self) -> list[dict[str, Column]]:
-        """The columns before the first stage and after each stage, in the order of `inputs`."""
+        """The pipeline's columns by name, before the first step and after each step.
+
+        The columns are ordered by the input column from which they derive.
+        """
         schema = {source.name: Column(source.kind, source.name) for source in self.inputs}
         rank = {name: index for index, name in enumerate(schema)}
         schemas = [dict(schema)]
@@ -206,7 +209,7 @@ class FittedPipeline(Section):
 
     @cached_property
     def id_columns(self) -> dict[str, Column]:
-        """The columns that become ids, in the order of a row's entries."""
+        """The columns that become ids for a sparse model, in the order of the ids within a row."""
         final = self.schemas[-1].items() if self.sparse else ()
         return {name: column for name, column in final if column.kind in ID_KINDS}
 
@@ -252,7 +255,7 @@ class FittedPipeline(Section):
 
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
-        """The first feature and the shape of each image column."""
+        """The index of each image column's first feature, paired with the image's shape."""
         spans, start = [], 0
         for name, width in self._dense.items():
             steps = self.schemas[-1][name].steps

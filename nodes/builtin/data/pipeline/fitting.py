@@ -175,7 +175,7 @@ class _Fitter:
         return list(dict.fromkeys(selected))
 
     def add(self, step: StepConfig, name: str) -> None:
-        """Fit a step to a column and apply it."""
+        """Fit the pipeline step ``step`` to the sample's column ``name``, and transform the column."""
         if step.type == "cast":
             if name not in self._unread:
                 raise DataError(f"an earlier step reads column {name!r}: cast it first")
@@ -212,7 +212,10 @@ class _Fitter:
         self._operations.append(operation)
 
     def needs_sparse(self, rows: int) -> bool:
-        """Return True if the columns so far call for a sparse model; ``rows`` is the training size."""
+        """Return True if the columns are better suited to a sparse model than to a dense one.
+
+        ``rows`` is the number of training rows.
+        """
         columns = [(column.kind, self._values[name]) for name, column in self.schema.items()]
         for name, inferred in self._with_ids(rows).items():
             if not inferred.unusable:
@@ -225,7 +228,10 @@ class _Fitter:
         return {name: sparse_choice.with_ids(t, self._sample[name], rows) for name, t in unread}
 
     def add_defaults(self, rows: int, scaling: Scaling, *, sparse: bool) -> None:
-        """Turn every remaining column into ids, or into features without missing values."""
+        """Add the default steps for the columns that the user's steps have not turned into features.
+
+        These steps produce either ids for a sparse model or numeric features without missing values.
+        """
         if sparse:
             self._unread = self._with_ids(rows)
         identifiers = [repr(n) for n, t in self._unread.items() if t.is_plain_identifier]

@@ -13,7 +13,7 @@ from nodes.builtin.data.readers.tabular import cells
 
 
 def mix(keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """Apply the SplitMix64 output function."""
+    """Scramble 64-bit integers into hashes, with the output function of the SplitMix64 generator."""
     keys = keys + np.uint64(0x9E3779B97F4A7C15)
     keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

@@ -80,7 +80,7 @@ class InferredType:
 
     @property
     def is_plain_identifier(self) -> bool:
-        """True if the only remark about the column is that training omits it as an identifier."""
+        """True if this column is left out of training because it looks like an ID or a name."""
         return self.remark.startswith(_IDENTIFIER)
 
 
@@ -189,7 +189,10 @@ def infer_column(
 
 
 def with_numbers(array: pa.Array | pa.ChunkedArray, spelling: InferredType | None) -> pa.Array:
-    """Return a column as one array, with text that spells only plain numbers converted to them."""
+    """Return a column as one Arrow array, converting its strings to numbers if that loses nothing.
+
+    Strings are converted only if ``spelling`` says that they are numbers without units or separators.
+    """
     array = inputs.plain_array(array)
     if spelling is None or not spelling.input.is_plain_number or not inputs.is_string(array.type):
         return array

@@ -62,7 +62,7 @@ class Input(Section):
 
     @property
     def is_plain_number(self) -> bool:
-        """True if the column holds numbers without thousands separators, signs of units or the like."""
+        """True if the column's numbers are written without thousands separators or units."""
         return self.kind == "number" and self.decimal is None and not self.unit
 
     def read(self, array: pa.Array | pa.ChunkedArray, report: ValueCounts) -> Value:
@@ -97,7 +97,11 @@ class Input(Section):
             ) from None
 
     def read_ids(self, array: pa.Array, report: ValueCounts) -> Ragged:
-        """Return the id of each cell, as `string_ids` would for its text; see `read`."""
+        """Convert each cell of a column to a 64-bit id for a sparse model.
+
+        An integer is its own id, and any other value is converted by `string_ids`. Invalid cells are
+        passed to ``report``.
+        """
         if pa.types.is_integer(array.type):
             return Ragged.single(
                 array.cast(pa.int64(), safe=False).fill_null(MISSING_ID).to_numpy()
@@ -106,7 +110,11 @@ class Input(Section):
         return self.ids_of(read_strings(array), report)
 
     def ids_of(self, strings: Strings, report: ValueCounts) -> Ragged:
-        """Return the id of each string, and reject large floats such as "1.2e+18"; see `read`."""
+        """Convert each string to a 64-bit id for a sparse model.
+
+        A string such as "1.2e+18" is passed to ``report`` as invalid, because it is an id that has lost
+        digits.
+        """
         if cells.contains(strings.dictionary, "+"):
             rounded = cells.matches(strings.dictionary, _ROUNDED_INTEGER)[strings.codes]
             if rounded.any():

@@ -143,7 +143,7 @@ class Ragged:
 
     @property
     def rows(self) -> Ints:
-        """[entries] the row of each entry."""
+        """The row number of each stored entry, as an array [entries]."""
         return np.repeat(np.arange(self.row_count), np.diff(self.indptr))
 
 
@@ -169,7 +169,7 @@ Value = Doubles | Floats | Strings | Tokens | Ragged | Images
 
 
 def positions(lengths: npt.NDArray[np.integer]) -> Ints:
-    """Return 0 to length - 1 for each of ``lengths``, concatenated."""
+    """Concatenate ``range(n)`` for each n in ``lengths``, so that [2, 3] gives [0, 1, 0, 1, 2]."""
     starts = offsets(lengths)
     result: Ints = np.arange(starts[-1]) - np.repeat(starts[:-1], lengths)
     return result

@@ -84,7 +84,7 @@ def load_prepared(
 
 
 def identify_files(paths: Iterable[Path]) -> str | None:
-    """Return a hash that changes with any of some files, or with any file in some directories.
+    """Return a hash that changes whenever one of the files or directories in ``paths`` changes.
 
     Returns:
         None if a path is missing or unreadable.

@@ -97,7 +97,7 @@ class Splitter:
 
 
 class _HoldOut:
-    """Decides which rows of each class are held out, one stratum at a time."""
+    """Decides which rows are held out from training, so that each class loses the same fraction."""
 
     def __init__(self, counts: Counts, fraction: float, stream: int, seed: int) -> None:
         self._counts = [int(count) for count in counts]

@@ -49,7 +49,10 @@ MAX_THREADS = 4
 
 
 class _Written(NamedTuple):
-    """A training block, the range of its features, and the moments of its regression targets."""
+    """The description of a training block that has been written, with statistics of its rows.
+
+    ``low`` and ``high`` bound its features, and ``moments`` summarizes its regression targets.
+    """
 
     info: BlockInfo
     low: float
@@ -242,7 +245,11 @@ class BlockWriter:
             self._blocks[split].append(self._write(block.tensors(), len(block)))
 
     def _write_training_rows(self) -> tuple[tuple[float, float], Moments | None]:
-        """Write the training blocks; return the features' range and the targets' moments."""
+        """Shuffle the training rows and write them to block files.
+
+        The result is the minimum and maximum of the features, and the statistics of any regression
+        targets.
+        """
         if self._windows is not None:
             return (0.0, self._classes - 1.0), None
         low, high, moments = math.inf, -math.inf, None

@@ -120,7 +120,10 @@ def is_pair(item: object) -> bool:
 
 @contextlib.contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Remove an incomplete file after any error, and convert an `OSError` to `NotReady`."""
+    """Wrap the writing of a file, and delete the incomplete file if an error occurs.
+
+    An `OSError` is raised again as `NotReady`, with advice for the user.
+    """
     try:
         yield
     except BaseException as error:

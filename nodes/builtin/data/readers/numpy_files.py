@@ -42,13 +42,13 @@ _HEADER_ERRORS = (
 
 
 def array_names(path: Path) -> list[str]:
-    """Return the array names in an .npz file; raises the same errors as `read_npz`."""
+    """Return the names of the arrays in an .npz file. An unreadable file raises `DataError`."""
     with _open_archive(path) as archive:
         return [name[:-4] for name in archive.namelist() if name.endswith(".npy")]
 
 
 def array_shape(path: Path, name: str) -> tuple[int, ...]:
-    """Return the shape of an array in an .npz file without reading it; raises like `read_npz`."""
+    """Return the shape of an array in an .npz file, reading only the array's header."""
     with _open_archive(path) as archive, archive.open(f"{name}.npy") as file:
         return _read_header(f"{path}: array {name!r}", file)[0]
 
@@ -127,7 +127,10 @@ def _map(path: Path) -> mmap.mmap:
 def _read_array(
     location: str, file: IO[bytes], size: int, map_all: Callable[[], Any]
 ) -> npt.NDArray[Any]:
-    """Read one array from a stream of ``size`` bytes; ``map_all`` returns these as a buffer."""
+    """Read one array in .npy format from a stream of ``size`` bytes.
+
+    For a large array, ``map_all`` is called instead, and must return the whole stream as a buffer.
+    """
     shape, fortran_order, dtype = _read_header(location, file)
     start = file.tell()
     if math.prod(shape) * dtype.itemsize != size - start:

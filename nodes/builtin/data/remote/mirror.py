@@ -136,7 +136,10 @@ class Mirror:
 
 @contextlib.contextmanager
 def local_path(location: str | Path) -> Iterator[Path]:
-    """Yield a path unchanged, or for a URL, its local copy; see `Mirror.open`."""
+    """Yield a local path from which ``location`` can be read.
+
+    A URL of an object store is first downloaded to the data cache. A path is yielded unchanged.
+    """
     try:
         path = parse_location(location)
     except ValueError as error:
@@ -151,7 +154,7 @@ def local_path(location: str | Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def local_sources(config: DataConfig) -> Iterator[DataConfig]:
-    """Yield ``config`` with each URL replaced by its local copy; see `Mirror.open`."""
+    """Download the data URLs in ``config``, and yield a copy of it that names the local files."""
     with contextlib.ExitStack() as stack:
         urls = {
             key: url for key in SOURCE_KEYS if isinstance(url := getattr(config, key), ObjectUrl)

@@ -1,4 +1,4 @@
-"""Single files of a run in an object store, such as its model."""
+"""Reads individual files of a run, such as its model, from an object store."""
 
 from __future__ import annotations
 

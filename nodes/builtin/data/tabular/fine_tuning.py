@@ -108,7 +108,10 @@ def _fits(source: Input, operations: list[Operation], column: pa.ChunkedArray) -
 
 
 def _extend(old: Operation, new: Operation | None) -> Operation:
-    """Return ``old`` with the vocabulary of ``new`` added to its own."""
+    """Merge two fitted encodings of a column, so that ``old`` also knows the categories of ``new``.
+
+    The encodings may also be vocabularies of tokens.
+    """
     keys: dict[str, object] = {}
     if isinstance(old, OneHot) and isinstance(new, OneHot):
         keys["categories"] = tuple(dict.fromkeys((*old.categories, *new.categories)))

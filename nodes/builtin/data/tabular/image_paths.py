@@ -84,7 +84,7 @@ class ImagePaths:
 
 
 def first_step(column: str, steps: Sequence[StepConfig]) -> StepConfig | None:
-    """Return the first step that names a column."""
+    """Return the first of the pipeline's ``steps`` that applies to ``column``, or None if none does."""
     for step in steps:
         if any(column == name or fnmatchcase(column, name) for name in step.columns or ()):
             return step

@@ -56,7 +56,9 @@ def only_numbers(labels: Collection[str]) -> bool:
 def find_classes(
     data: ParsedRows, label: str, labels: Collection[str], classes: int | None
 ) -> LabelEncoder:
-    """Fit a label encoder to the distinct training labels; ``classes`` is `data.classes`.
+    """Return a `LabelEncoder` that numbers the distinct ``labels`` of the training data.
+
+    ``classes`` is the value of the setting `data.classes`.
 
     Raises:
         DataError: The column is empty, or looks like a regression target.

@@ -40,7 +40,10 @@ def load_pipeline(data: TabularSchema) -> FittedPipeline:
 def pipeline_encoder(
     pipeline: FittedPipeline, paths: ImagePaths, known_ids: KnownIds | None = None
 ) -> Encode:
-    """Return a function that finds the images that rows name, and applies a pipeline."""
+    """Return a function that converts a batch of rows to model inputs with a fitted ``pipeline``.
+
+    The function first resolves the paths of any image files that the rows refer to.
+    """
     images = {source.name: source.path for source in pipeline.inputs if source.kind == "image"}
 
     def encode(batch: pa.RecordBatch, report: ValueCounts) -> Encoded:

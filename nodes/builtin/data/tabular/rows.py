@@ -49,7 +49,7 @@ class Target:
     outputs: int
 
     def read(self, batch: pa.RecordBatch) -> Labels:
-        """Return int32 class indices [rows], or float32 targets [rows, outputs]."""
+        """Convert a batch's labels to int32 class indices [rows] or float32 targets [rows, outputs]."""
         if self.encoder is None:
             return labels.targets(self.name, batch[self.name], self.outputs)
         return labels.class_indices(self.name, batch[self.name], self.encoder)
@@ -135,12 +135,15 @@ class RowReader:
             start += len(batch)
 
     def labels(self, chunk: Chunk) -> tuple[Chunk, Labels]:
-        """Return a chunk's rows with a valid label, and those labels; see `Target.read`."""
+        """Drop the rows of ``chunk`` whose label is invalid, and return the rest with their labels."""
         assert self._target is not None
         return self._valid(chunk, self._target.read)
 
     def encode(self, chunk: Chunk, encode: Encode) -> tuple[npt.NDArray[np.intp], Encoded]:
-        """Return the indices of a chunk's valid rows, and their features."""
+        """Convert a chunk of rows to features with the function ``encode``, skipping invalid rows.
+
+        The result is the indices of the valid rows within the chunk, and their features.
+        """
 
         def attempt(batch: pa.RecordBatch) -> tuple[Encoded, ValueCounts]:
             report = ValueCounts()  # a failed attempt must not be counted
@@ -153,7 +156,7 @@ class RowReader:
         return np.searchsorted(chunk.positions, valid.positions), encoded
 
     def finish(self) -> None:
-        """Print what was left out, imputed, clipped or not recognized.
+        """Tell the user which rows were left out, and which values were imputed, clipped or unknown.
 
         Raises:
             DataError: No row was left, or images are unusable and may not be skipped.

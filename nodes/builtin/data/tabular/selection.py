@@ -45,7 +45,10 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
 
 
 def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> list[str]:
-    """Resolve columns like `find_column`. The name of an object stands for all of its fields."""
+    """Return the names of the columns that the user selected by name or by index.
+
+    The name of a nested object, such as "user", selects all of its fields, such as "user.age".
+    """
     found, present = [], set(data.names)
     for column in columns:
         is_object = isinstance(column, str) and column not in present
@@ -119,7 +122,10 @@ def match_columns(
 
 
 def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
-    """Return advice if missing columns are there in another case or with other separators."""
+    """Suggest renaming the columns that differ from ``missing`` ones only in case or punctuation.
+
+    The result is a suffix for an error message, or "" unless every missing column has such a match.
+    """
 
     def letters(name: str) -> str:
         return "".join(filter(str.isalnum, name.casefold()))

@@ -1,4 +1,4 @@
-"""Tabular data as a source: files, data frames, or rows in the order of a model's columns."""
+"""Loads tabular data, either to train on it or to pass it to a trained model."""
 
 from __future__ import annotations
 
@@ -33,13 +33,16 @@ from paramserver.base import suppress_echo
 
 
 class TabularSource(Source):
-    """CSV, JSON Lines, Parquet or LIBSVM files, a data frame, or a dict of columns.
+    """The data source for CSV, JSON Lines, Parquet and LIBSVM files, data frames and dicts of columns.
 
     A model that was trained on tabular data also reads arrays and lists of rows, by position.
     """
 
     def identify(self, config: DataConfig) -> object:
-        """Identify the files, including those that `data.sql` names, without parsing them."""
+        """Return a value that changes whenever one of the data's files changes, for use in a cache key.
+
+        It also covers the files that the query in `data.sql` reads.
+        """
         opened = (open_split(config, path, ReadOptions(config)) for path in config.paths)
         return [
             [files.identity for data in opened for files in data.files],
@@ -50,12 +53,12 @@ class TabularSource(Source):
         ]
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
-        """Prepare the files; see `prepare_tabular`."""
+        """Split the rows for training, fit their preprocessing, and write them to the data cache."""
         return prepare_tabular(config, preparation)
 
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
-        """Match the columns with the model's, and apply its pipeline."""
+        """Read the data as a trained model's inputs, applying the model's stored preprocessing."""
         data, known, labeled = self.data, schema.tabular, options.labeled
         keys: dict[str, object] = {} if labeled else {"on_error": "error"}
         if known is not None and options.config.decimal is None and known.decimal_comma:

@@ -78,11 +78,11 @@ class Query:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `PartReader.scan`."""
+        """Yield the rows of the query's result as Arrow batches."""
         return iter(self._result[1])
 
     def locate(self, row: int) -> str:
-        """Return the row's zero-based position in the result."""
+        """Describe where the row with this zero-based index is, for use in error messages."""
         return f"row {row}"
 
     @cached_property

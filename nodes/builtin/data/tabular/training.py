@@ -219,8 +219,8 @@ class _TrainingRows:
     def describe(self, source: TabularData, pipeline: FittedPipeline) -> Schema:
         """Return the schema that is stored with the model: its features, labels and preprocessing.
 
-        This object holds only the feature and label columns. ``source`` is the original data, from
-        which the schema also gets the names of the columns that training does not use.
+        The schema also records the names of the columns that training does not use. They are taken from
+        ``source``, which is the input data before any columns were dropped.
         """
         config, target = self.config, self.target
         tabular = TabularSchema(
@@ -245,7 +245,7 @@ class _TrainingRows:
         )
 
     def write(self, writer: BlockWriter, pipeline: FittedPipeline, paths: ImagePaths) -> None:
-        """Encode every row into its split."""
+        """Preprocess every valid row with ``pipeline``, and pass it to ``writer`` with its split."""
         reader, encode = self._reader(), pipeline_encoder(pipeline, paths)
         with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
@@ -310,7 +310,7 @@ class _TrainingRows:
 
 
 def _require_numbers(location: str, pipeline: FittedPipeline) -> None:
-    """Raise `DataError` if a column would get an encoding that a pretrained model has never seen."""
+    """Raise `DataError` if the data has categories, text or dates where a model expects numbers."""
     for column in pipeline.inputs:
         if column.kind in ("category", "id", "text", "tokens", "date"):
             raise DataError(
@@ -323,7 +323,11 @@ def _require_numbers(location: str, pipeline: FittedPipeline) -> None:
 def _find_classes(
     data: ParsedRows, label: str, config: DataConfig, base: Schema | None
 ) -> LabelEncoder:
-    """Return the data's classes, after those of ``base`` if it predicts the same column."""
+    """Return the `LabelEncoder` for the classes in the data's label column.
+
+    When fine-tuning a model that predicts the same column, the classes of its schema ``base`` come
+    first.
+    """
     if config.class_names is not None:
         return LabelEncoder(config.class_names, accept_indices=True)
     found = list(labels.count_labels(data, label, (batch[label] for batch in data.batches())))

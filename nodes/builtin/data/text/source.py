@@ -1,4 +1,4 @@
-"""Text as a source: reads files and encodes their characters as vocabulary indices."""
+"""Loads text files for a language model, encoding each character as its index in a vocabulary."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ Codes = npt.NDArray[Any]
 
 
 class TextSource(Source):
-    """A text file, or a directory of them, for a character-level language model."""
+    """The data source for a character-level language model: a text file, or a directory of them."""
 
     def identify(self, config: DataConfig) -> object:
-        """Identify the files, which are Tiny Shakespeare by default."""
+        """Return a hash that changes whenever one of the text files changes, for use in a cache key."""
         return identify_files([config.path or find_shakespeare(config.root), *config.paths])
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
-        """Prepare the text; see `load_text`."""
+        """Encode and split the text for training, and write the result to the data cache."""
         return load_text(config)
 
     @contextlib.contextmanager

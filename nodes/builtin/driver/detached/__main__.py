@@ -132,7 +132,7 @@ class HostedRun:
 
     @contextlib.asynccontextmanager
     async def _connect(self, plan: Plan[RecipeTask], page: RunPage) -> AsyncIterator[Peer]:
-        """Yield the peer once the cluster can train the run; until then, the run is queued."""
+        """Wait until the cluster has the workers and shards that the run needs, and yield the peer."""
         peer, least = self._peer, plan.task.recipe.cluster.min_workers
         members = peer.coordinator.members
         peer.show_run(page.document)

@@ -27,7 +27,7 @@ def belongs_to(directory: Path, run: str) -> bool:
 
 
 def check_directory(directory: Path, run: str) -> None:
-    """Raise `UserError` unless a directory is new, empty, or this run's."""
+    """Raise `UserError` unless ``directory`` is absent, empty, or an earlier download of ``run``."""
     if not belongs_to(directory, run) and glob.glob("*", root_dir=directory):
         raise UserError(
             f"{directory} is not empty, and is not run {run}'s: choose another --output"

@@ -56,7 +56,7 @@ async def require_storage(recipe: Recipe, join: str | None) -> None:
 
 
 async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
-    """Hand a run to the cluster, which starts a driver for it."""
+    """Submit a run to the cluster, which then trains it without this process."""
     async with _connect(plan.task.recipe, join) as runs:
         await _submit(runs, plan, None)
     options = join_options(plan.task.recipe.cluster, join)
@@ -66,7 +66,9 @@ async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
 
 @contextlib.asynccontextmanager
 async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]:
-    """Let a cluster with storage take a run over if ``peer``, which drives it, vanishes.
+    """Store a run in the cluster, so that the cluster can continue it if this process dies.
+
+    ``peer`` is this process's peer, which drives the run. A cluster without storage is left alone.
 
     Raises:
         UserError: The cluster is already training a run of this name, or has trained it further.

@@ -1,4 +1,7 @@
-"""The session of a driver that takes a run over, on a shard or with ``paramserver runs attach``."""
+"""The training session of a process that continues a run whose previous driver is gone.
+
+That process runs on a shard, or is the command ``paramserver runs attach``.
+"""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class Batcher:
                         future.set_result(outcome)
 
     async def _wait_for_requests(self) -> None:
-        """Wait for a request, and then until the event loop has queued all that it has received."""
+        """Wait for a request, and then briefly for others that are arriving, to batch them together."""
         if not self._queue:
             self._arrived.clear()
             await self._arrived.wait()

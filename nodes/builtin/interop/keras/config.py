@@ -85,7 +85,7 @@ class KerasLayer:
 
 
 def major_version(file: KerasFile) -> int:
-    """Return 1, 2 or 3; raise ModelError for any other version of Keras."""
+    """Return the major version of Keras that wrote a file; raise ModelError unless it is 1 to 3."""
     if not re.match(r"[123]\.", file.version):
         raise ModelError(f"written by Keras {file.version!r:.40}: only 1 to 3 are supported")
     return int(file.version[0])
@@ -128,7 +128,7 @@ def parse(entry: Any, version: int) -> KerasLayer:
 
 
 def _upgrade(kind: str, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Rename the classes and options of Keras 1."""
+    """Translate a Keras 1 layer's class name and options to the names that later versions use."""
     keys = _KERAS_1_KEYS if kind != "Embedding" else {}
     options = {keys.get(k, k): value for k, value in options.items() if k not in _KERAS_1_UNUSED}
     if kind != "Embedding":

@@ -130,7 +130,10 @@ def _limit_resources(file_bytes: int) -> None:
 
 
 def read(path: Path) -> KerasFile:
-    """Read a file in this process. A corrupt one can raise any exception, or crash.
+    """Read a Keras file's configuration and weights in this process.
+
+    A corrupt file can raise any exception or crash the process, so untrusted files need
+    `read_isolated`.
 
     Raises:
         ModelError: The file is unsafe or too large, or holds no model.

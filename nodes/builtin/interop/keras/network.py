@@ -140,7 +140,7 @@ class Network:
         return Tensor.plain(name, shape)
 
     def flatten(self, x: Tensor) -> Tensor:
-        """Return `x` as a vector, in Keras's order."""
+        """Flatten `x` to a vector whose elements are in the same order as Keras's `Flatten` gives."""
         return self.reshape(self.arrange(x), [math.prod(x.shape)])
 
     def mask(self, x: Tensor, value: float) -> str:

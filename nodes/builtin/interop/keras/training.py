@@ -47,7 +47,10 @@ class ModelOutput:
 
 
 def keras_loss(training: Any, names: Sequence[str], index: int) -> KerasLoss:
-    """Return the loss of output number `index`; `names` are the outputs' keys in `compile`."""
+    """Return the loss that a Keras model was compiled with for its output number `index`.
+
+    `training` holds the arguments of Keras's `compile`, which refer to the outputs by `names`.
+    """
 
     def select(value: Any) -> Any:
         if isinstance(value, dict) and "class_name" not in value:

@@ -33,7 +33,7 @@ def gelu(g: OnnxGraph, x: Tensor) -> Tensor:
 
 
 def nonlinearity(g: OnnxGraph, function: Nonlinearity, x: Tensor) -> Tensor:
-    """Apply an activation with parameters."""
+    """Add the ONNX nodes that apply an activation such as ELU or leaky ReLU to `x`."""
     alpha, limit = function.alpha, np.float32(function.limit)
     match function.name:
         case "relu" if not alpha:

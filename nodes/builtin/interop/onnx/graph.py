@@ -71,7 +71,7 @@ class OnnxGraph:
         self._outputs.append(_value_info(name, dtype, shape))
 
     def __call__(self, operator: str, *operands: Operand, **attributes: Any) -> Tensor:
-        """Add a node, and return its first output. Arrays become constants."""
+        """Add an ONNX node for `operator`, and return its output. NumPy operands become constants."""
         return self.node(operator, operands, 1, **attributes)[0]
 
     def node(
@@ -99,7 +99,10 @@ class OnnxGraph:
         return self("Cast", x, to=element_type(dtype))
 
     def build(self, name: str, **fields: str) -> Any:
-        """Return the `onnx.ModelProto`, with these of its fields set."""
+        """Return the finished graph as an `onnx.ModelProto`.
+
+        Keyword arguments set that proto's fields.
+        """
         graph = helper.make_graph(self._nodes, name, self._inputs, self._outputs, self._constants)
         opsets = [helper.make_opsetid("", OPSET)]
         if any(node.domain for node in self._nodes):

@@ -77,7 +77,7 @@ def _convert(
     inputs: Sequence[Tensor],
     shapes: Sequence[Shape],
 ) -> Tensor:
-    """Return a layer's output before its fused activation, [batch, *layer.outputs]."""
+    """Add the ONNX nodes for one layer, except its activation, and return their output tensor."""
     x = inputs[0]
     match layer:
         case TimeDistributed():

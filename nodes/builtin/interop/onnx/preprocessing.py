@@ -1,4 +1,6 @@
-"""A model's preprocessing as ONNX operators. Those of a pipeline compute in float64, as it does.
+"""Translates a model's preprocessing to ONNX operators.
+
+The steps of a tabular pipeline compute in float64, as they do in training.
 
 Between steps, a numeric column has the shape [batch, 1], and NaN marks a missing value. A categorical
 column has the shape [batch], and "" marks a missing value.

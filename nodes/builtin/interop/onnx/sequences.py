@@ -21,7 +21,11 @@ MASKED_SCORE = np.float32(-1e30)
 
 
 def embedding(g: OnnxGraph, layer: DenseEmbedding, table: Floats, ids: Tensor) -> Tensor:
-    """Look up rows. An invalid id gives NaN, as in training; ONNX would wrap a negative one around."""
+    """Add the ONNX nodes of an embedding layer, which looks up the rows `ids` of `table`.
+
+    An invalid id gives a row of NaN, as in training. ONNX itself would count a negative id from the
+    end.
+    """
     last = np.float32(layer.vocab_size - 1)
     valid = g("Equal", g("Floor", g("Clip", ids, np.float32(0), last)), ids)
     index = g.cast(g("Where", valid, ids, last + 1), np.int64)

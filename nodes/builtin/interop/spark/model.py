@@ -49,10 +49,10 @@ class OutputParams(HasPredictionCol, HasProbabilityCol, HasRawPredictionCol):
         return self._set(**params)
 
     def output_names(self, columns: list[str], *, classes: bool) -> dict[str, str]:
-        """Return the column for each output of `SparkOutputs` that is wanted.
+        """Return the name of the DataFrame column to which each enabled output is written.
 
-        Raises:
-            DataError: One of them is among the DataFrame's ``columns``.
+        The outputs are "prediction" and, for a classifier, "probability" and "raw". The method raises
+        `DataError` if one of the names is already among the DataFrame's ``columns``.
         """
         names = {"raw": self.getRawPredictionCol(), "probability": self.getProbabilityCol()}
         names = (names if classes else {}) | {"prediction": self.getPredictionCol()}
@@ -102,7 +102,7 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
 
     @property
     def classes(self) -> list[float] | list[bool] | list[str]:
-        """The label for each element of a probability vector; empty in a regression."""
+        """The class label for each element of a predicted probability vector; empty in a regression."""
         return self._outputs.classes
 
     def _transform(self, dataset: Any) -> Any:

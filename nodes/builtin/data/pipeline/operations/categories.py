@@ -40,7 +40,10 @@ def count_entries(
 
 
 def fit_vocabulary(value: Strings | Tokens, step: StepConfig) -> tuple[tuple[str, ...], Ints]:
-    """Return the sorted strings that are frequent enough, and the number of rows with each."""
+    """Return the sorted vocabulary of a column, and the number of rows that contain each entry.
+
+    The vocabulary omits strings that occur in fewer than ``step.min_count`` rows.
+    """
     strings = (value.strings if isinstance(value, Tokens) else value).distinct()
     size = len(strings.dictionary)
     codes: npt.NDArray[np.integer] = strings.codes

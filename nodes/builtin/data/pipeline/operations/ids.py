@@ -1,4 +1,4 @@
-"""The ids of a sparse model, from categories, integers, tokens and sparse rows."""
+"""The preprocessing steps that convert categories, integers and tokens to ids for a sparse model."""
 
 from __future__ import annotations
 

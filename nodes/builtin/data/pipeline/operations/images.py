@@ -23,7 +23,10 @@ from nodes.errors import DataError
 
 
 def prerequisite(step: StepConfig, value: Value) -> Step | None:
-    """Return the default step that images need before ``step``, if any: decoding, or resizing."""
+    """Return a step that must be inserted before ``step`` for an image column, or None if none must.
+
+    Images must be decoded before any other step, and need a fixed size before they are normalized.
+    """
     assert isinstance(value, Images)
     if value.format is None and step.type not in DECODING_STEPS and step.type in IMAGE_STEPS:
         first = next(iter(value.present), b"")
@@ -43,7 +46,7 @@ class EditImages(Operation):
 
     @classmethod
     def fit(cls, step: StepConfig, value: Images, column: str, output: str) -> Self:
-        """Add the step to the column's format."""
+        """Create the operation for ``step``, by appending the step to the column's `ImageFormat`."""
         if value.format is None:
             image = fitting.fit_decoding(step, value.present)
         elif step.type in DECODING_STEPS:
@@ -55,7 +58,10 @@ class EditImages(Operation):
         )
 
     def apply(self, value: Images, report: ValueCounts) -> list[Value]:
-        """Return the same files with the new format."""
+        """Attach the updated `ImageFormat` to the image column.
+
+        The files are not decoded until later.
+        """
         return [replace(value, format=self.format)]
 
 
@@ -75,7 +81,10 @@ class Normalize(Operation):
 
     @classmethod
     def fit(cls, step: StepConfig, value: Images, column: str, output: str) -> Self:
-        """Measure the mean and the standard deviation, unless the step has them."""
+        """Create the operation with the mean and standard deviation by which pixels are normalized.
+
+        They are measured on the training images, unless ``step`` specifies them.
+        """
         assert value.format is not None
         image = fitting.fit_normalization(step, value.format, value.present)
         return cls(column=column, output=output, format=image)
@@ -86,11 +95,11 @@ class Normalize(Operation):
         return math.prod(self.format.shape)
 
     def feature_names(self) -> list[str]:
-        """Return names such as "photo[0, 3, 4]"."""
+        """Return a name for each pixel value, such as "photo[0, 3, 4]"."""
         return [f"{self.output}{list(index)}" for index in np.ndindex(self.format.shape)]
 
     def apply(self, value: Images, report: ValueCounts) -> list[Value]:
-        """Decode the files, and apply all steps."""
+        """Decode the column's image files, apply all image steps, and return the normalized pixels."""
         x = np.zeros((len(value.sources), self.width), np.float32)
         rows = np.flatnonzero([source is not None for source in value.sources])
         pixels, problems = self.format.read(sources := value.present)

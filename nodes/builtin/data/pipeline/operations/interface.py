@@ -1,4 +1,4 @@
-"""The interface of fitted steps."""
+"""The interface of a preprocessing operation, which is a pipeline step that was fitted to a column."""
 
 from __future__ import annotations
 
@@ -42,12 +42,15 @@ class Operation(Section):
         return cls.model_validate(keys | {"column": column, "output": output})
 
     def outputs(self, kind: Kind) -> dict[str, Kind]:
-        """Return the names and types of the results for a column of type ``kind``."""
+        """Return the names and types of the columns that this operation makes from its input.
+
+        ``kind`` is the type of the input column.
+        """
         return {self.output: self.produces or kind}
 
     @property
     def width(self) -> int:
-        """The number of features in the result, if that is dense or sparse features."""
+        """The number of model features that this operation produces, if it produces features."""
         return len(self.feature_names())
 
     def feature_names(self) -> list[str]:

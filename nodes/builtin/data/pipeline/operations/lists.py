@@ -24,7 +24,10 @@ Index = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
 class Vector(Operation):
-    """Standardizes equally long lists like the rows of an array. What is missing becomes 0."""
+    """Turns a column of equally long lists into one standardized feature per list position.
+
+    A missing value becomes 0.
+    """
 
     accepts = ("list",)
     produces = "dense features"
@@ -71,7 +74,7 @@ class Vector(Operation):
 
 
 def _matrix(lists: Ragged, length: int) -> Doubles:
-    """Return lists as [rows, length], with NaN in the rows of another length."""
+    """Stack lists into a matrix [rows, length]. A list of any other length gives a row of NaN."""
     lengths = np.diff(lists.indptr)
     matrix = np.full((lists.row_count, length), np.nan)
     matrix[lengths == length] = lists.values[np.repeat(lengths == length, lengths)].reshape(

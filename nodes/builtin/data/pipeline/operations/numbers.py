@@ -34,7 +34,10 @@ Knots = Annotated[
 
 
 def present(values: Doubles, column: str) -> Doubles:
-    """Return the values that are not missing.
+    """Return the numbers of a column that are not missing (NaN).
+
+    Raises:
+        DataError: All values are missing.
 
     Raises:
         DataError: There are none.
@@ -60,7 +63,11 @@ class _NumberOperation(Operation):
 
 
 class Impute(_NumberOperation):
-    """Replaces missing values with ``value``, and flags them in `OUTPUT:missing` if ``indicator``."""
+    """Replaces the missing numbers in a column with ``value``.
+
+    If ``indicator`` is true, an extra column with the suffix ":missing" marks the rows that were filled
+    in.
+    """
 
     type: Literal["impute"] = "impute"
     value: float
@@ -114,7 +121,10 @@ class Log(_NumberOperation):
 
 
 class Clip(_NumberOperation):
-    """Limits values to a range, and reports those that lie outside ``seen``, the training range."""
+    """Limits a column's numbers to the range from ``min`` to ``max``.
+
+    It also reports values that lie outside ``seen``, the range of the training data.
+    """
 
     type: Literal["clip"] = "clip"
     min: float | None
@@ -241,10 +251,11 @@ class Bucketize(_NumberOperation):
 
 
 class PiecewiseLinear(_NumberOperation):
-    """One feature per interval, rising from -0.5 to 0.5 across it; a missing value is all zeros.
+    """Encodes a number as one feature per interval, which rises from -0.5 to 0.5 across that interval.
 
-    With it a network learns thresholds as easily as a tree does. See Gorishniy et al., "On
-    Embeddings for Numerical Features in Tabular Deep Learning", 2022.
+    A missing value is all zeros. This encoding lets a network learn thresholds as easily as a decision
+    tree does. See Gorishniy et al., "On Embeddings for Numerical Features in Tabular Deep Learning",
+    2022.
     """
 
     produces = "dense features"

@@ -62,7 +62,7 @@ class Tokenize(Operation):
         return [Tokens(len(value.codes), rows, Strings(np.concatenate(codes), dictionary))]
 
     def _split(self, texts: pa.Array) -> tuple[Ints, Strings]:
-        """Return the row of each word, and the words in reading order."""
+        """Split texts into words, and return each word's row number and the words in reading order."""
         if self.lowercase:
             texts = pc.utf8_lower(texts)
         if self.separator is not None:

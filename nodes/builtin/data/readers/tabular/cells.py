@@ -146,10 +146,10 @@ def exact_numbers(cells: pa.Array) -> pa.Array | None:
 
 
 def to_native(cells: pa.Array, day: str | None = None) -> pa.Array | None:
-    """Convert strings to numbers or booleans, or to dates if their format ``day`` is given.
+    """Convert a column of strings to numbers, booleans or dates, if that loses no information.
 
-    Returns:
-        The values, or None if one would be lost. A code such as 007 or 1E2 would lose its identity.
+    The strings are parsed as dates if their format ``day`` is given. The result is None if any string
+    cannot be converted, or is a code such as 007 or 1E2 whose spelling matters.
     """
     present = without_missing(cells)
     if present.null_count == len(present):

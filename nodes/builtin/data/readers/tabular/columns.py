@@ -1,4 +1,4 @@
-"""Reduces the many Arrow types of the sources to a few. Text is never parsed here."""
+"""Converts the many Arrow column types of input data to a few canonical types, without parsing text."""
 
 from __future__ import annotations
 

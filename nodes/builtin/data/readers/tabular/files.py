@@ -61,7 +61,7 @@ class Files:
 
     @property
     def files(self) -> Sequence[Files]:
-        """The sets of files from which the rows are read, which here is just ``[self]``."""
+        """The sets of files from which the rows are read. This object is the only such set."""
         return [self]
 
     @cached_property

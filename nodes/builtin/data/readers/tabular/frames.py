@@ -73,21 +73,21 @@ class Frame:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `PartReader.scan`."""
+        """Yield the given ``columns`` of the data frame as Arrow batches of about `BATCH_BYTES`."""
         frame = self.arrow.select(columns)
         rows = max(1, len(frame) * BATCH_BYTES // max(frame.get_total_buffer_size(), BATCH_BYTES))
         for start in range(0, len(frame), rows):
             yield pa.concat_batches(frame.slice(start, rows).to_batches())
 
     def locate(self, row: int) -> str:
-        """Return the row's zero-based position."""
+        """Describe where the row with this zero-based index is, for use in error messages."""
         return f"row {row}"
 
 
 def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:
-    """Replace columns that map row labels to values, as from `DataFrame.to_dict`, by lists.
+    """Convert columns that are dicts from row label to value, as in `DataFrame.to_dict`, to lists.
 
-    A mapping whose keys are all strings is one object instead.
+    A dict whose keys are all strings is left alone, because it is taken for a single nested object.
     """
     keyed = {
         key: values

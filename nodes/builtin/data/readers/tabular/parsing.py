@@ -24,7 +24,7 @@ SKIP_ADVICE = 'set data.on_error = "skip" to skip such rows'
 
 @dataclass(frozen=True)
 class Selection:
-    """The part of tabular data that is read; see `TabularData.parse`."""
+    """The options of `TabularData.parse`, which say which columns to read and how to parse them."""
 
     columns: Sequence[str]
     text: Collection[str]
@@ -104,7 +104,7 @@ class ParsedRows:
         return pa.schema({n: pa.float64() if t == pa.null() else t for n, t in self._types.items()})
 
     def report(self) -> None:
-        """Print what was skipped.
+        """Tell the user which unreadable files and malformed rows were skipped during parsing.
 
         Raises:
             DataError: Files are bad and `data.on_error` is "error", or no row is left.
@@ -140,7 +140,7 @@ class ParsedRows:
         return pa.Table.from_batches(batches).combine_chunks()
 
     def locate(self, row: int) -> str:
-        """Return "file: line N" for a row of `batches`."""
+        """Return "file: line N" for the row with this index, for use in error messages."""
         index = bisect_right(self._starts, row) - 1
         part = self._parts[index]
         return f"{part.name}: {part.locate(row - self._starts[index])}"

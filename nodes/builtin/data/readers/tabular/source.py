@@ -74,7 +74,7 @@ class TabularData:
         return any(self._decimal_commas)
 
     def first_values(self, name: str) -> pa.Array | None:
-        """Return the first batch of a column as it is stored, or None if it has none."""
+        """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
         part = next(part for part in self._readable if name in part.names)
         return next((batch[name] for batch in part.scan([name], lambda _: None, [name])), None)
 

@@ -74,7 +74,10 @@ def convert_vectors(vectors: pa.StructArray, *, sparse: bool) -> pa.Array:
 
 
 def convert_batch(batch: pa.RecordBatch, sparse: Mapping[str, bool]) -> Iterator[pa.RecordBatch]:
-    """Yield a batch's rows with `convert_vectors` applied to the columns that ``sparse`` names."""
+    """Yield an Arrow batch in parts, with its columns of Spark ML vectors converted to Arrow types.
+
+    ``sparse`` maps the name of each such column to whether it becomes sparse rows.
+    """
     step = BATCH_ROWS if sparse else max(len(batch), 1)  # densifying multiplies the size
     for start in range(0, len(batch), step):
         part = batch.slice(start, step)

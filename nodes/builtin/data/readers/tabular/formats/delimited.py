@@ -92,7 +92,11 @@ class CsvFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `PartReader.scan`. Rows of only empty fields are ignored by default."""
+        """Yield the CSV file's rows as Arrow batches, and call ``reject`` for each malformed row.
+
+        Rows whose fields are all empty are ignored by default. `PartReader.scan` describes the
+        arguments.
+        """
         empty = 0
         floats = () if self.decimal_comma else self._floats.difference(exact)
         for batch in self._all_rows(reject, floats):
@@ -242,7 +246,7 @@ class CsvFile:
 
     @contextlib.contextmanager
     def _copy(self, texts: Iterator[str]) -> Iterator[Path]:
-        """Write text to a temporary file."""
+        """Write the strings ``texts`` to a temporary file, and yield its path."""
         with tempfile.NamedTemporaryFile(prefix="paramserver-", dir=self._scratch) as file:
             for text in texts:
                 try:

@@ -47,7 +47,10 @@ class CsvDialect(NamedTuple):
 
 
 def read_rows(lines: Iterable[str], delimiter: str, *, strict: bool = True) -> Reader:
-    """Return a `csv.reader`; if ``strict``, it raises `csv.Error` on an unclosed quote."""
+    """Return a `csv.reader` that splits ``lines`` into fields at ``delimiter``.
+
+    If ``strict`` is true, the reader raises `csv.Error` for a quote that is not closed.
+    """
     csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_BYTES))
     if delimiter == " ":
         lines = (line.rstrip() for line in lines)
@@ -109,7 +112,11 @@ def has_content(row: Sequence[str]) -> bool:
 
 
 def _without_lone_quotes(lines: Sequence[str], candidates: Sequence[str]) -> Sequence[str]:
-    """Remove unpaired quotes if every line is a whole row, so that they do not join lines."""
+    """Remove the quotes from lines that have an unpaired one, which would join them to the next line.
+
+    This is done only if one of the ``candidates`` for the delimiter occurs equally often in every line,
+    which shows that no field spans several lines.
+    """
     for delimiter in candidates:
         counts = {line.count(delimiter) for line in lines if line.strip()}
         # The lines of a quoted text can have equally many spaces.

@@ -59,7 +59,10 @@ class JsonLinesFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows, with numbers as strings; see `PartReader.scan`."""
+        """Yield the file's JSON objects as Arrow batches, and call ``reject`` for each malformed line.
+
+        Numbers are returned as strings. `PartReader.scan` describes the arguments.
+        """
         names = list(columns or self.names[:1])
         leaves = [self._leaves[name] for name in names]
         pointers = (database.literal(_pointer(leaf.keys)) for leaf in leaves)
@@ -76,7 +79,10 @@ class JsonLinesFile:
         return find_line((lines for lines, _ in self._query("SELECT 1", lambda _: None)), row)
 
     def _query(self, query: str, reject: Reject) -> Iterator[tuple[LineNumbers, pa.Table]]:
-        """Run a query on each batch of well-formed lines, which it finds in the table `objects`."""
+        """Run an SQL query on each batch of the file's lines, and yield line numbers and results.
+
+        The query reads the lines from the table `objects`. Malformed lines go to ``reject`` instead.
+        """
         check = "SELECT starts_with(line, '{') AND json_valid(line) FROM objects"
         with database.connect() as connection:
             for numbers, lines in read_lines(self._path, "utf-8"):

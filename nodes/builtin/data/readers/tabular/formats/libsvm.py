@@ -37,7 +37,7 @@ class LibsvmFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `PartReader.scan`."""
+        """Yield the file's rows as Arrow batches, and call ``reject`` for each malformed line."""
         return database.coalesce(batch for _, batch in self._batches(reject))
 
     def locate(self, row: int) -> str:

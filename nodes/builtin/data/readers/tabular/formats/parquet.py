@@ -60,7 +60,7 @@ class ParquetFile:
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the rows; see `PartReader.scan`."""
+        """Yield the given ``columns`` of the Parquet file as Arrow batches."""
         names = list(columns or self.names[:1])
         path = database.literal(glob.escape(str(self._path.absolute())))
         leaves = [self._leaves[name] for name in names]
@@ -81,14 +81,15 @@ class ParquetFile:
                 raise self._unreadable(error) from None
 
     def locate(self, row: int) -> str:
-        """Return the row's zero-based position."""
+        """Describe where the row with this zero-based index is, for use in error messages."""
         return f"row {row}"
 
     def _check_size(self, scan: str, roots: Collection[int]) -> None:
-        """Raise `DataError` if the columns would exceed the limit, without expanding them.
+        """Raise `DataError` if the columns ``roots`` would be too large once they are decompressed.
 
-        The footer does not tell how often a dictionary's strings repeat. DuckDB can add up their
-        lengths without copying them; its memory limit stops what the footer understates.
+        The Parquet footer does not tell how often a dictionary's strings repeat, so DuckDB adds up
+        their lengths without copying them. DuckDB's memory limit protects against a footer that
+        understates sizes.
         """
         if sum(self._declared[root] for root in roots) > self._limit:
             raise self._too_large()
@@ -134,7 +135,10 @@ def _count_chunks(kind: pa.DataType) -> int:
 
 
 def _length(value: str, kind: Any) -> str:
-    """Return SQL for the bytes in the strings and lists of a value of a DuckDB type."""
+    """Return an SQL expression for the size in bytes of the strings and lists inside ``value``.
+
+    ``value`` is an SQL expression of the DuckDB type ``kind``.
+    """
     match kind.id:
         case "varchar":
             return f"strlen({value})"

@@ -78,7 +78,11 @@ def _look_ahead(ahead: deque[str], lines: Iterator[str]) -> Iterator[str]:
 def _split(
     line: str, following: Iterator[str], dialect: CsvDialect
 ) -> tuple[list[str] | None, int]:
-    """Return a row's fields (None if a quote is not closed) and how many more lines it spans."""
+    """Parse the CSV row that starts at ``line``, and may continue in the ``following`` lines.
+
+    The result is the row's fields, or None if a quote is not closed, and the number of extra lines
+    used.
+    """
     delimiter = dialect.delimiter
     literal = line.removesuffix("\n").split(delimiter)
     whole = len(literal) == dialect.columns
