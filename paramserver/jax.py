@@ -1,4 +1,7 @@
-"""Elastic training of JAX models. Needs the extra ``jax``; see `prepare`."""
+"""Elastic training of JAX models, which a script sets up by calling `prepare`.
+
+This module needs the optional dependencies in ``paramserver[jax]``.
+"""
 
 from nodes.frameworks.jax.run import JaxRun, prepare
 

@@ -1,4 +1,7 @@
-"""Elastic training of PyTorch models. Needs the extra ``torch``; see `prepare`."""
+"""Elastic training of PyTorch models, which a script sets up by calling `prepare`.
+
+This module needs the optional dependencies in ``paramserver[torch]``.
+"""
 
 from nodes.frameworks.torch.embedding import Embedding, EmbeddingBag
 from nodes.frameworks.torch.model_file import load_model

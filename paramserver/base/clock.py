@@ -29,7 +29,10 @@ class PauseAwareClock:
         self.stalled = 0.0
 
     def read(self, now: float) -> float:
-        """Return the monotonic time ``now`` minus all pauses so far."""
+        """Return the time ``now``, minus the seconds for which this process has been paused so far.
+
+        A pause is detected as an unusually long gap between two calls.
+        """
         self.stalled += max(now - self._last - self._max_interval, 0.0)
         self._last = now
         return now - self.stalled

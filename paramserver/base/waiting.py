@@ -17,7 +17,8 @@ T = TypeVar("T")
 def precise_clock() -> Clock:
     """Return a clock for measuring short durations on the running event loop.
 
-    uvloop's own clock has a resolution of 1 ms. Any other loop's is used, because it may be virtual.
+    uvloop's own clock has a resolution of only 1 ms, so it is not used. Any other loop's clock is used,
+    because it may be a simulation's virtual clock.
     """
     loop = asyncio.get_running_loop()
     return time.monotonic if type(loop).__module__.startswith("uvloop") else loop.time

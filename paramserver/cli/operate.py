@@ -91,7 +91,10 @@ async def connect_operator(
 
 
 def run_operator(target: ClusterTarget, request: Callable[[Operator], Awaitable[T]]) -> T:
-    """Run ``request`` with the operator from `connect_operator`, and return its result."""
+    """Connect to a cluster, call the async function ``request``, and return its result.
+
+    ``request`` receives the `Operator` through which it can inspect and control the cluster.
+    """
 
     async def connected() -> T:
         async with connect_operator(target) as operator:

@@ -91,7 +91,7 @@ def run_in_foreground(
 
 
 def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
-    """Return ``config`` with the address of the interface that reaches the driver."""
+    """Return a copy of ``config`` that listens on the network interface that reaches ``driver``."""
     try:
         host = local_address(split_address(driver)[0])
     except OSError as error:

@@ -215,9 +215,9 @@ class Operator(Client):
         return first, status
 
     async def _have_received(self, addresses: Sequence[str], most: dict[str, int]) -> bool:
-        """Return True if any shard at ``addresses`` holds more slices than at the previous calls.
+        """Return True if any shard at ``addresses`` has received more slices since the last call.
 
-        ``most`` maps each address to the highest count seen so far, and is updated in place.
+        ``most`` maps each address to the highest number of slices seen so far, and is updated in place.
         """
         before = dict(most)
 

@@ -35,7 +35,10 @@ MAX_LISTED = 20
 
 @dataclass(frozen=True, slots=True)
 class SliceGroup:
-    """Adjacent slices with the same primary; they cover elements ``[start, stop)`` of the table."""
+    """Adjacent slices of a table that have the same primary, and so can share one request.
+
+    Together they cover the table's elements ``[start, stop)``.
+    """
 
     member: Member
     indices: tuple[int, ...]
@@ -119,9 +122,10 @@ class GroupCall:
         into: Sequence[memoryview] | None = None,
         timeout: float | None = None,
     ) -> Awaitable[T]:
-        """Send a request to the primary; see `ConnectionPool.request`.
+        """Send a request to the primary of this group of slices, and return the awaitable reply.
 
-        By default it times out at the deadline, or after the router's timeout if that is sooner.
+        By default, the request times out at the operation's deadline, or after the router's timeout if
+        that is sooner.
         """
         return self.router.pool.request(
             self.group.member.address,
@@ -211,9 +215,10 @@ class Router:
             )
 
     def groups(self, slices: Collection[int] | None = None, arrays: int = 1) -> list[SliceGroup]:
-        """Group ``slices``, or all slices, by their primaries in the newest cluster map.
+        """Divide ``slices``, or all slices, into groups that can each be served by one request.
 
-        See `group_slices` for ``arrays``, and `entry` for the errors.
+        The groups follow the primaries in the newest cluster map. ``arrays`` is the number of arrays
+        that a request carries for each slice, which limits the size of a group.
         """
         entry, members = self.entry, self.source.view.map.members
         if slices is not None and len(slices) < entry.slices:
@@ -277,7 +282,10 @@ class Router:
         groups: list[SliceGroup],
         arrays: int,
     ) -> list[T]:
-        """Retry each group until it succeeds; regroup its slices if the cluster map changes."""
+        """Call ``send`` for each group of slices concurrently, retrying until every call succeeds.
+
+        If the cluster map changes, the slices of a failed group are divided among their new primaries.
+        """
         if len(groups) != 1:
             tasks = (self._deliver(send, deadline, [group], arrays) for group in groups)
             return [result for results in await gather_or_cancel(tasks) for result in results]

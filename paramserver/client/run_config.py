@@ -84,7 +84,10 @@ async def list_runs(cluster: ClusterConfig, join: str | None, secret: bytes) -> 
 async def read_run_config(
     cluster: ClusterConfig, join: str | None, secret: bytes, run: str | None
 ) -> dict[str, Any]:
-    """Return the configuration of ``run``, or of the only run; see `get_run_config`."""
+    """Return the configuration of the run named ``run`` from a cluster's coordinator.
+
+    If ``run`` is None, the cluster must have exactly one run.
+    """
     async with observe(cluster, join, secret) as coordinator:
         names = await _names(coordinator)
         if run is None and len(names) == 1:

@@ -116,7 +116,7 @@ class SparseTableClient:
 
     @property
     def step(self) -> int:
-        """The BSP step that the table was at in the last `pull`; see `TableClient.step`."""
+        """The BSP step that the table was at in the last `pull`; a restarted worker resumes there."""
         return self._table.step
 
     async def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:

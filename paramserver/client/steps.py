@@ -250,7 +250,7 @@ class StepPush:
 
 
 def body_for(call: GroupCall, gradient: Floats | Encoded) -> memoryview:
-    """Return the bytes of a gradient's part for a group of slices."""
+    """Return the bytes of ``gradient`` that belong to the slices that ``call`` addresses."""
     return gradient.of(call.group.indices) if isinstance(gradient, Encoded) else call.part(gradient)
 
 

@@ -227,7 +227,10 @@ class TableClient:
     async def pull_rows(
         self, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool = False
     ) -> PulledRows:
-        """Pull from the table's sparse tables; see `paramserver.client.rows.pull_rows`."""
+        """Pull the rows with the given ``keys`` from this table's sparse tables.
+
+        `paramserver.client.rows.pull_rows` describes the arguments.
+        """
         pulled = await pull_rows(self.router, keys, step=step, zeros=zeros, in_step=in_step)
         versions = [version for _, version in sorted(pulled.versions.items())]
         self._pulled, self._step = [v.n for v in versions], min([v.step for v in versions])
@@ -328,8 +331,9 @@ class TableClient:
         async def send_part(call: GroupCall) -> PushReply:
             """Send the push to one group of slices, and wait until it is committed there.
 
-            If the shard has expired this worker's deduplication window, a push that was never sent
-            before is repeated with ``first`` set.
+            A shard may have forgotten this worker's earlier pushes, and so be unable to recognize
+            retries. A push that was never sent before is then repeated with the flag ``first``, which
+            says that it is no retry.
             """
             group, chains = call.group, call.entry.chain_versions
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices

@@ -180,7 +180,10 @@ def flatten(table: str, value: object, spec: TableSpec) -> Floats:
 
 
 def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
-    """Concatenate arrays, given by path, into a table's flat array; see `flatten`."""
+    """Concatenate a model's arrays, given by path, into the flat float32 vector of a table.
+
+    The function raises `UserError` if their paths or shapes differ from those in ``spec``.
+    """
     if {path: array.shape for path, array in arrays.items()} != spec.arrays:
         raise UserError(f"table {table!r} expects {_format_mismatches(arrays, spec.arrays)}")
     with np.errstate(over="ignore"):

@@ -303,7 +303,10 @@ class Replica(Generic[C]):
 
     @property
     def needs_snapshot(self) -> bool:
-        """True if a joining successor has no snapshot yet. Commits do not wait for such a successor."""
+        """True if the next replica is joining the chain and still needs a full copy of the state.
+
+        Changes are committed without waiting for such a replica.
+        """
         return self._match_index is None and not self._needs_acks
 
     @property

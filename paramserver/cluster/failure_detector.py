@@ -124,7 +124,7 @@ class FailureDetector:
 
     @property
     def unconfirmed(self) -> frozenset[PeerId]:
-        """The members that have not responded to this leader's most recent probe."""
+        """The members that have not responded to the leader's latest liveness probe."""
         others = self._members().keys() - {self.me}
         return frozenset(peer for peer in others if self._missed.get(peer) != 0)
 
@@ -364,7 +364,10 @@ class FailureDetector:
             log.debug("failed to step down as leader: %s", error)
 
     async def _remove(self, peer: PeerId, address: str) -> None:
-        """Delete a suspect's coordinator nodes if it is still gone; retried on the next check."""
+        """Remove a suspected peer from the cluster, unless it accepts a connection after all.
+
+        If the removal fails, the next periodic check tries again.
+        """
         coordinator, leader = self.coordinator, self._leader()
         if peer not in leader and not self.coordinator.election.leads:
             return

@@ -341,7 +341,10 @@ class ClusterMap(FrozenModel):
 
     @property
     def default_run(self) -> RunEntry | None:
-        """The first run by name, which a status page shows if its own peer schedules no run."""
+        """The active run with the first name in sort order, or None if no run is active.
+
+        A peer's status page shows this run unless the peer is the scheduler of a run.
+        """
         return self.runs[min(self.runs)] if self.runs else None
 
     def has_run(self, name: str, attempt: int) -> bool:
@@ -559,7 +562,10 @@ class ClusterMap(FrozenModel):
         return sorted(shards, key=lambda shard: (held[shard], served[shard]))
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
-        """Return the member list extended by ``shards``, reusing slots that no chain refers to."""
+        """Return the map's list of members with ``shards`` added to it.
+
+        A new shard takes the position of a member that is in no chain any more, if there is one.
+        """
         in_use = {member for chain in self.chains for member in chain.all_members}
         needed = {i for i, member in enumerate(self.members) if member in in_use}
         members = list(self.members)

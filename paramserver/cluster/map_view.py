@@ -191,7 +191,7 @@ class RemoteMap:
         )
 
     async def refresh(self, timeout: float) -> None:
-        """Fetch a peer's current map. Raises the same errors as `request`."""
+        """Ask a peer for its cluster map, and replace the cached map if the peer's is newer."""
         reply = await self.request(GetMap(after=self._view.map.revision, wait=0.0), timeout)
         if reply.document is not None:
             self._view.update(parse_map(reply.document))

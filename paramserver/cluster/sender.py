@@ -98,7 +98,7 @@ class ReplicationSender(Generic[S]):
         self._wake = asyncio.Event()
 
     def wake(self, stream: S) -> None:
-        """Tell the send loop that ``stream`` may have new changes to send to its successor."""
+        """Tell the send loop that ``stream`` may have new changes for the next replica in its chain."""
         self._pending[stream] = None
         self._wake.set()
 
@@ -118,7 +118,10 @@ class ReplicationSender(Generic[S]):
                     group.create_task(self._drain(stream))
 
     async def _drain(self, stream: S) -> None:
-        """Send until the successor is up to date; after a failure, back off and reschedule."""
+        """Send a stream's pending changes to the next replica, until that replica is up to date.
+
+        After a failure, the method waits briefly and queues the stream for another attempt.
+        """
         try:
             while acked := await self._send_next(stream):
                 pass

@@ -112,7 +112,10 @@ def read_status_token(status: StatusConfig, secret: bytes) -> str | None:
 
 
 def read_secret_file(path: Path) -> bytes:
-    """Read a secret of at least 32 bytes from a private file; see `read_private_file`."""
+    """Read the cluster secret from a file that only its owner may access.
+
+    The function raises `ConfigurationError` if the secret is shorter than `MIN_SECRET_BYTES`.
+    """
     secret = read_private_file(path, "cluster.secret_file")
     if len(secret) < MIN_SECRET_BYTES:
         raise ConfigurationError(

@@ -181,7 +181,10 @@ class Drain:
             log.warning("failed to hand off slices: %s", reason)
 
     async def _mark_leaving(self, mine: MemberInfo, timeout: float) -> str | None:
-        """Register this peer as leaving; return None on success, otherwise the reason."""
+        """Announce in the coordinator that this peer is leaving the cluster.
+
+        The result is None on success, and otherwise the reason for the failure.
+        """
         try:
             async with asyncio.timeout(timeout):
                 await self.coordinator.members.register(replace(mine, leaving=True))
@@ -257,10 +260,12 @@ class Drain:
         return "the coordinator" if not self._connected else None
 
     async def _save_blocker(self, driver: tuple[str, int] | None) -> str | None:
-        """Return the name of the unreachable party that keeps the run from being saved, or None.
+        """Return who must become reachable before a run can be saved, or None if nobody must.
 
-        During a coordinator outage, a responsive driver can still save the run. If the run's driver
-        is unknown, any driver counts.
+        The answer is the coordinator or the run's driver.
+
+        During a coordinator outage, a responsive driver can still save the run. If the run's driver is
+        unknown, any driver counts.
         """
         members = self.coordinator.members.current
         if not self._connected:

@@ -1,4 +1,7 @@
-"""Runs the driver of a detached run as a child of a shard, so that its crash spares the shard."""
+"""Runs the driver of a detached run in a child process of a shard.
+
+A crash of the driver then does not take the shard down.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,10 @@ class DriverJob(FrozenModel):
 
 
 async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str | None:
-    """Run the driver of a tenure until it exits; cancellation kills it. See `StartDriver`."""
+    """Start a child process that drives the stored run ``state``, and wait until it exits.
+
+    The result describes what went wrong, or is None on success. Cancelling the call kills the process.
+    """
     config, name = peer.config, new_identity(None, "driver").name
     cluster = config.cluster.model_copy(update={"port": 0})
     status = config.status.model_copy(update={"port": 0})

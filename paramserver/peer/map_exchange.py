@@ -47,7 +47,7 @@ class MapExchange:
     _silent: set[PeerId] = field(default_factory=set, init=False)
 
     async def exchange(self) -> None:
-        """Return once the shards that respond have this peer's map, and none has a newer one."""
+        """Exchange cluster maps with the other shards until all that respond have the newest map."""
         for _ in range(MAX_ROUNDS):
             before = self.view.map
             await asyncio.gather(*(self._reach(*shard) for shard in self._shards().items()))

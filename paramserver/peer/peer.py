@@ -266,7 +266,10 @@ class Peer:
         await self._drain.save_tables()
 
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
-        """Open the device, listen, then join, so that the peer can serve as soon as it is visible."""
+        """Open this peer's device, start listening, and then join the cluster.
+
+        In this order, the peer can serve requests as soon as other peers can see it.
+        """
         raise_open_file_limit()
         for pool in (self.pool, self._probe_pool, self.blob_pool):
             stack.push_async_callback(pool.close)

@@ -39,17 +39,17 @@ class DialMonitor:
 
     @property
     def traffic(self) -> Traffic:
-        """See `Network.traffic`."""
+        """The number of frames and bytes that this process has sent through the wrapped network."""
         return self._network.traffic
 
     async def listen(
         self, host: str, port: int, handler: Handler, budget: ReceiveBudget
     ) -> tuple[str, Listener]:
-        """See `Network.listen`."""
+        """Listen on the wrapped network, and return the bound address and the listener."""
         return await self._network.listen(host, port, handler, budget)
 
     async def connect(self, address: str, timeout: float) -> Channel:
-        """See `Network.connect`."""
+        """Connect to ``address``, and keep track of how long attempts to reach it have been failing."""
         now = self._clock()
         self._forget_abandoned(now)
         dials = self._dials.setdefault(address, _Dials(now, now))

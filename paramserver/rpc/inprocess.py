@@ -76,7 +76,10 @@ class LoopbackChannel:
         attempt: int = 0,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
-        """Call the handler; see `paramserver.rpc.network.Channel.request`."""
+        """Pass a request directly to this process's own handler, and return the reply.
+
+        `paramserver.rpc.network.Channel.request` describes the arguments.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         buffer: RequestBody | None = None

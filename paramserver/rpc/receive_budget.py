@@ -164,7 +164,10 @@ class ReceiveBudget:
         return max(sum(self._waiting.values()) + self.held - self.total, 0)
 
     def quota(self, wake: Callable[[], None]) -> ReceiveQuota:
-        """Create the quota of a new connection; see `ReceiveQuota` for ``wake``."""
+        """Create the object that tracks a new connection's share of the memory for request bodies.
+
+        If the connection has to wait for memory, ``wake`` is called when it should try again.
+        """
         return ReceiveQuota(self, wake)
 
     def acquire(self, quota: ReceiveQuota, length: int) -> ReceiveBuffer | None:

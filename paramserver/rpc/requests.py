@@ -128,10 +128,10 @@ class Request(Generic[M_co]):
         return False
 
     def keep(self) -> BodySink:
-        """Take ownership of the body's buffer; the caller must release the returned sink.
+        """Keep the request's body in memory after the handler returns, and return its buffer.
 
-        A handler whose response body refers to the request body must call this, and release the
-        sink in ``on_sent``.
+        The caller must release that buffer. A handler whose response refers to the request's body must
+        call this method, and release the buffer in ``on_sent``.
         """
         self._kept = True
         return self._sink if self._sink is not None else Discard(0)

@@ -208,7 +208,7 @@ class SchedulerHost:
         return [service.describe() for service in services if service is not None]
 
     def catch_up_statuses(self) -> list[CatchUpStatus]:
-        """Return the status of each joining scheduler replica that this peer is catching up."""
+        """Return the progress of each new scheduler replica to which this peer is copying its state."""
         statuses = []
         for name, hosted in self._hosted.items():
             position = self._position(name)

@@ -1,4 +1,7 @@
-"""Executes a shard's work in order: small jobs on the event loop, large jobs on a thread."""
+"""The applier, which executes the numerical work of a shard, such as updates, in order.
+
+Small jobs run on the event loop, and large jobs on a thread.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ class _QueuedWork:
 
 
 class _NoWork(Work):
-    """Work that computes nothing. Submitting it makes the applier compile the table's optimizers."""
+    """A job that computes nothing, submitted only so that a table's optimizer kernels get compiled."""
 
     def prepare(self) -> Job:
         return Job(())
@@ -148,9 +151,10 @@ class Applier:
             return await self.run_codec(decode)
 
     def inline_runner(self, table: ShardTable, size: int) -> OptimizerRunner | None:
-        """Return a runner with which the caller may update ``size`` weights now, bypassing the queue.
+        """Return an optimizer that the caller may run at once on ``size`` weights, without queuing.
 
-        Returns None if the shard has other work, or if the update is too large for the event loop.
+        The result is None if the shard has other work, or if the update is too large for the event
+        loop.
         """
         if self._queue or size > MAX_DIRECT_SIZE:
             return None
@@ -172,7 +176,7 @@ class Applier:
                 self._device.close()
 
     async def _run_next(self) -> None:
-        """Run the oldest work whose table is not waiting for memory, or wait for more work."""
+        """Run the oldest queued work, or wait for more. Tables that wait for memory are skipped."""
         runnable = (item for item in self._queue if item.work.table not in self._out_of_memory)
         queued = next(runnable, None)
         if queued is None:
@@ -184,7 +188,10 @@ class Applier:
             await self._run_in_thread(queued)
 
     def _run_inline(self, queued: _QueuedWork) -> bool:
-        """Run work on the event loop; return False if its job is too large or needs the device."""
+        """Try to run queued work directly on the event loop, and return whether it was run.
+
+        Work that is too large or needs the device is left for the applier's thread.
+        """
         table = queued.work.table
         try:
             if table.stopped is not None:

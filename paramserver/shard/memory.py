@@ -129,7 +129,7 @@ class BufferPool:
         return arrays
 
     def copy(self, values: Floats) -> Floats:
-        """Like `copy_array`, but into a buffer from the reserve if there is one."""
+        """Return a copy of ``values``, in a preallocated buffer if one of that size is available."""
         if not (reserved := self.reserve.get(values.size)):
             return copy_array(values)
         copy = reserved.pop()

@@ -178,13 +178,13 @@ class PinWork(Work):
 
     @property
     def behind(self) -> list[Slice]:
-        """The slices whose pinned version has fewer updates than the count passed to `choose`."""
+        """The slices whose version for the checkpoint has fewer updates than the checkpoint needs."""
         assert self._target is not None
         return [s for s in self.slices if self._kept[s.index][0].updates < self._target]
 
     @property
     def is_settled(self) -> bool:
-        """True once every slice has reached or passed the update count passed to `choose`."""
+        """True once every slice has had at least the number of updates chosen for the checkpoint."""
         assert self._target is not None
         return all(slice_.n >= self._target for slice_ in self.behind)
 
@@ -212,9 +212,10 @@ class PinWork(Work):
 
 
 class PinAtWork(PinWork):
-    """A `PinWork` for a checkpoint whose update count is known in advance.
+    """Keeps a version of each slice for a checkpoint whose update count is known in advance.
 
-    It pins each slice as soon as the slice has had at least ``updates`` updates.
+    A slice's version is pinned (kept readable) as soon as the slice has had at least ``updates``
+    updates.
     """
 
     def __init__(
@@ -245,7 +246,7 @@ class PinAtWork(PinWork):
 
     @property
     def behind(self) -> list[Slice]:
-        """The slices that are not pinned yet."""
+        """The slices that have not reached the checkpoint's update count, and so are not pinned yet."""
         return [slice_ for slice_ in self.slices if slice_.index not in self._kept]
 
     @property

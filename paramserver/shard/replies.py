@@ -52,7 +52,7 @@ def gradient_condition(table: ShardTable, slices: Sequence[Slice], step: int) ->
 
 
 def committed_step(slices: Sequence[Slice]) -> int:
-    """Return the step below which all steps of these slices are known to be committed."""
+    """Return the earliest BSP step that some of these slices may not have committed yet."""
     return min([s.committed.step if s.committed is not None else 0 for s in slices], default=0)
 
 
@@ -100,7 +100,10 @@ def pin_weights(
 
 
 def push_reply(push: SequencedPush, *, committed: bool) -> Response:
-    """Build a push reply. The staleness covers only the slices to which the push was new."""
+    """Build the reply to a push, which reports its duplicates and its staleness.
+
+    The staleness covers only the slices that had not applied the push before.
+    """
     return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
 
 

@@ -148,7 +148,11 @@ class Shard:
         self._applier.published.notify()
 
     def _table(self, request: AnyRequest, name: str) -> ShardTable:
-        """Return the table that a request addresses; raise `WrongAttempt` if its attempt differs."""
+        """Return the table ``name`` that a request addresses.
+
+        The method raises `WrongAttempt` if the request is meant for an earlier or later table of that
+        name.
+        """
         table = self._store.table(name)
         if request.attempt != table.attempt:
             raise WrongAttempt(
@@ -170,7 +174,10 @@ class Shard:
         ready: Callable[[], bool],
         wait: float = math.inf,
     ) -> bool:
-        """Wait for ``ready()``; the long-poll timeout starts over while replication progresses."""
+        """Hold a request until ``ready()`` is true, and return False if that takes too long.
+
+        The timeout starts over as long as the table's replication makes progress.
+        """
 
         def transferred() -> int:
             return table.replication.transferred if table.replication is not None else 0
@@ -186,7 +193,10 @@ class Shard:
         reply: Responder,
         wait: float = math.inf,
     ) -> HandlerResult:
-        """Reply synchronously if ``ready()`` is True, otherwise after a long poll."""
+        """Answer a request with ``reply`` as soon as ``ready()`` is true, or when the wait times out.
+
+        ``reply`` receives whether the condition was met.
+        """
         return reply(True) if ready() else self._long_poll(request, table, ready, reply, wait)
 
     async def _long_poll(
@@ -502,7 +512,7 @@ class Shard:
     async def _push_large_sums(
         self, request: Request[PushSums], values: Floats, rows: list[list[Rows]], arrived: float
     ) -> Response:
-        """Compute the norm of a push in an executor, then accept the push."""
+        """Accept a large BSP push, after computing its norm on a thread to spare the event loop."""
         norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, values)
         return await await_response(self._accept_sums(request, values, rows, norm, arrived))
 
@@ -583,7 +593,7 @@ class Shard:
         return self._reply_when(request, table, ready, reply, message.wait)
 
     def _advance(self, table: ShardTable, slices: Sequence[Slice]) -> None:
-        """Add up the slices' partial sums, and apply the step of those that are ready."""
+        """Queue the work that adds up the slices' gradients, and applies each complete BSP step."""
         work = StepWork(table, slices, self._bodies)
         if work.has_job:
             self._applier.submit(work, work.release)

@@ -309,7 +309,11 @@ class Slice:
             self._retire(self._previous.pop())
 
     def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:
-        """Return the weights that `version` selects, and keep them from being reused until `unpin`."""
+        """Return the slice's weights for a BSP ``step``, and protect their buffer until `unpin`.
+
+        If the weights of that step are no longer kept, the newest weights are returned, as in
+        `version`.
+        """
         version = self.version(step, uncommitted=uncommitted)
         version.pins += 1
         return version

@@ -68,7 +68,7 @@ class SnapshotWork(Work):
 
     @property
     def has_job(self) -> bool:
-        """True if some slices are already at the step, so the work must be submitted."""
+        """True if some slices are already at the snapshot's step, so that they can be copied now."""
         return bool(self._immediate)
 
     def cancel(self) -> None:
@@ -78,11 +78,11 @@ class SnapshotWork(Work):
         self.snapshots, self._immediate = [], []
 
     def prepare(self) -> Job:
-        """Return the job that copies the slices that are already at the step."""
+        """Return the job that copies the slices that have already reached the snapshot's step."""
         return Job([op for s, snapshot in self._immediate for op in s.snapshot_ops(snapshot)])
 
     def finish(self, job: Job) -> None:
-        """Mark the copied snapshots as done."""
+        """Mark the snapshots of the slices that ``job`` has copied as complete."""
         for slice_, snapshot in self._immediate:
             slice_.complete_snapshot(snapshot)
 
@@ -123,9 +123,10 @@ def load_rows(
 
 
 def require_rows(slices: Sequence[Slice], counts: Sequence[int]) -> None:
-    """Raise `NotReady` unless each uninitialized slice has received all its rows.
+    """Check that all rows of a checkpoint have arrived, before the slices are restored from it.
 
-    ``counts`` has the number of records that were sent to each slice.
+    ``counts`` has the number of records that were sent to each slice. The function raises `NotReady` if
+    a slice without weights has received a different number.
     """
     for slice_, count in zip(slices, counts or [0] * len(slices), strict=True):
         loaded = sum(map(len, slice_.rows.stores)) if slice_.rows is not None else 0
@@ -180,5 +181,5 @@ def restore(
 
 
 def initialize(table: ShardTable, slices: Sequence[Slice], weights: Floats) -> int:
-    """Set the initial weights of the slices that have none; see `restore` for the result and errors."""
+    """Set the initial weights of the slices that have none, and return how many slices those are."""
     return restore(table, slices, weights[np.newaxis], [(0, 0)] * len(slices))

@@ -28,7 +28,10 @@ class SliceStore:
     def assign(
         self, name: str, spec: TableSpec, attempt: int, slices: Sequence[SliceRef]
     ) -> ShardTable:
-        """Hold exactly these slices of a table, recreating it if its spec or attempt changed."""
+        """Make this shard serve exactly the given ``slices`` of a table, and return the table.
+
+        If the table's ``spec`` or ``attempt`` has changed, its old contents are dropped first.
+        """
         table = self.tables.get(name)
         if table is None or table.spec != spec or table.attempt != attempt:
             self.drop(name)

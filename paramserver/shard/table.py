@@ -45,10 +45,13 @@ class TableReplication(Protocol):
         """
 
     def confirm_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
-        """Like `commit_condition`, but also wait for proof that this peer is still the primary."""
+        """Return a predicate that is True once the slices' current changes are committed.
+
+        Unlike that of `commit_condition`, it also waits for proof that this peer is still the primary.
+        """
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
-        """Return True if all slices hold a read lease, so this primary may serve pulls."""
+        """Return True if this peer holds read leases for all ``slices``, and so may serve pulls."""
 
 
 class ShardTable:
@@ -159,7 +162,7 @@ class ShardTable:
             self.dedup.end(PeerId(name, incarnation), sequence, bit, bit if applied else 0)
 
     def discard_sums(self) -> None:
-        """Free the partial sums of a stopped table, and the request bodies that they are in."""
+        """Free the gradient sums of all unfinished BSP steps, because the table has stopped."""
         self.blocked.clear()
         for slice_ in self.slices.values():
             slice_.sums.reset()
@@ -216,31 +219,35 @@ class ShardTable:
         return self.stopped.copy()
 
     def raise_if_stopped(self) -> None:
-        """Raise the error that stopped the table, if it is stopped."""
+        """Raise the error that made this table stop accepting updates, if there is one."""
         if self.stopped is not None:
             raise self.stopped.copy()
 
     def raise_if_paused(self, updates: int) -> None:
-        """Raise `NotReady` if a shutdown forbids pushes to a slice that has had ``updates`` updates.
+        """Reject a push with `NotReady` if the shards are shutting down and accept no more updates.
 
-        Such a push would be acknowledged, but would be missing from the table's last checkpoint.
+        ``updates`` is the slice's current number of updates. A push beyond the limit for the shutdown
+        would be acknowledged, but would be missing from the table's last checkpoint.
         """
         if self.update_limit is not None and updates >= self.update_limit:
             raise NotReady(f"table {self.name!r} accepts no pushes: its shards are shutting down")
 
     def raise_if_restoring(self, slices: Iterable[Slice]) -> None:
-        """Raise `NotReady` if one of the slices is still to be read from the storage."""
+        """Reject a request with `NotReady` if one of its slices is still loading from a checkpoint."""
         if self.restoring and any(slice_.current is None for slice_ in slices):
             raise NotReady(f"table {self.name!r} is being restored from its checkpoint: retry")
 
     def require_steps(self) -> None:
-        """Raise `Rejected` unless this is a BSP table."""
+        """Check that a request may name a step, and raise `Rejected` if the table does not use BSP."""
         if not self.has_steps:
             raise Rejected(f"table {self.name!r} is not BSP and has no steps: omit the step")
 
 
 def require_writable(table: ShardTable, slices: Iterable[Slice]) -> None:
-    """Raise `Rejected` if the table is stopped or a slice is uninitialized."""
+    """Check that the ``slices`` of a table can be updated, and raise an error if they cannot.
+
+    They cannot if an earlier error has stopped the table, or if a slice has no weights yet.
+    """
     table.raise_if_stopped()
     for slice_ in slices:
         if slice_.current is None:
@@ -271,7 +278,7 @@ class Work(ABC):
     retry_on_oom: ClassVar[bool] = False
 
     def __init__(self, table: ShardTable, slices: Iterable[Slice]) -> None:
-        """Raise `Rejected` if the table is stopped or a slice is uninitialized."""
+        """Create work that changes ``slices``, after checking that they can be updated."""
         require_writable(table, slices)
         self.table = table
         self.wakes_waiters = True

@@ -41,7 +41,7 @@ class PeerContext(Protocol):
 
     @property
     def blob_pool(self) -> ConnectionPool:
-        """Separate connections for blobs."""
+        """A separate connection pool for downloading and uploading a run's data files (blobs)."""
 
     @property
     def coordinator(self) -> Coordinator:
@@ -57,11 +57,14 @@ class PeerContext(Protocol):
 
     @property
     def runs(self) -> SchedulerHost:
-        """Locates the active runs and their schedulers."""
+        """The object that looks up the cluster's active runs and the addresses of their schedulers."""
 
 
 def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -> Router:
-    """Return a router for the table of one attempt of a run; by default with the run's timeout."""
+    """Return a `Router` that sends requests to the shards that hold the table of the run ``spec``.
+
+    ``timeout`` defaults to the run's timeout.
+    """
     timeout = timeout or spec.timeout
     return Router(peer.pool, peer.maps, spec.table_name, spec.attempt, timeout=timeout)
 

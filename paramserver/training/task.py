@@ -394,7 +394,10 @@ class RunSolver(Protocol):
 
 
 class Task(Protocol):
-    """What a run trains, as its driver sees it. All but `spec`, `blobs` and `solver` may block."""
+    """The interface through which a run's driver uses the model and the data that it trains.
+
+    All methods except `spec`, `blobs` and `solver` may block.
+    """
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Describe the run: its table, optimizer, dataset sizes and data fingerprint.

@@ -1,4 +1,4 @@
-"""A peer's entry point to membership, leader election and cluster records."""
+"""The client through which a peer uses the cluster's membership, leader election and records."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ class Documents:
         return await with_retries(self._store.session, path, lambda: self._read(path))
 
     async def names(self, parent: str) -> list[str]:
-        """Return the sorted child names of the znode ``parent``; raises like `get`."""
+        """Return the sorted names of the children of the znode ``parent``, or [] if it is absent."""
         try:
             return await with_retries(
                 self._store.session, parent, lambda: self._store.children(parent)

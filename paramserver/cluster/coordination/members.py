@@ -319,7 +319,11 @@ class Members:
                     )
 
     async def _try_create_znode(self, info: MemberInfo) -> tuple[bool, MemberInfo | None]:
-        """Try once to create this peer's znode; return (success, current owner of the name)."""
+        """Try once to register this peer's name in the coordinator.
+
+        The result is whether that succeeded and, if not, the member that currently has the name, if
+        known.
+        """
         store, path = self._store, self._layout.member(info.name)
         session = store.session.id
         data = encode({**info.dump(), "request": uuid.uuid4().hex})

@@ -141,7 +141,7 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
 
 
 def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int) -> float:
-    """Return an upper bound on a table's memory on one shard, if it is spread over ``hosts`` hosts."""
+    """Return the most bytes that a table needs on one shard if it is spread over ``hosts`` hosts."""
     entry = cluster_map.tables[name]
     share = min(entry.replicas / hosts + MAX_IMBALANCE / entry.slices, 1)
     return share * (
@@ -264,9 +264,10 @@ def _keeps_minimums(
     before: Mapping[str, tuple[str, ...]],
     after: Mapping[str, tuple[str, ...]],
 ) -> bool:
-    """Return True if a new allocation gives a new run its minimum number of workers.
+    """Return True if admitting a new run leaves every run with the workers that it needs.
 
-    The result is False if that allocation takes from another run a worker that it needs.
+    ``before`` and ``after`` list each run's workers. A new run needs its minimum. Any other run needs
+    its minimum too, or the number that it had before if that is lower.
     """
     return all(
         len(after[run])
@@ -291,7 +292,7 @@ def _with_shares(
     demands: Mapping[str, Demand],
     shares: Mapping[str, tuple[str, ...]],
 ) -> ClusterMap:
-    """Return a copy of the map in which each run has the workers that ``shares`` lists for it.
+    """Return a copy of the cluster map in which each run has the workers in ``shares``.
 
     The copy keeps the map's revision.
     """

@@ -34,9 +34,10 @@ class Decision:
 
 
 def decide(view: LeaderView) -> Decision:
-    """Return the writes that the current cluster state calls for, if any.
+    """Return the changes that the leader should write to the coordinator for the state ``view``.
 
-    A run with an invalid configuration fails, even if it is already active.
+    They start and end runs, repair replica chains and rebalance slices. A run with an invalid
+    configuration fails, even if it is already active.
     """
     if view.map_lost:
         decision = _restore_map(view)
@@ -135,7 +136,9 @@ def add_table(
 
 
 def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
-    """Return the cluster map without this attempt of a table; unchanged if it is already gone.
+    """Return the cluster map without the table ``name``.
+
+    The map is returned unchanged if the table is gone, or was recreated and so has another ``attempt``.
 
     Raises:
         Rejected: The table holds the model of an active run.
@@ -177,7 +180,7 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
 
 
 def _end_run(view: LeaderView) -> Decision:
-    """End one active run that is over, if any."""
+    """Return the decision to remove the first active run that is over, or an empty decision."""
     for run in view.map.runs.values():
         if (decision := _check_run(view, run)).map is not None:
             return decision

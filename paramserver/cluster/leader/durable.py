@@ -26,7 +26,9 @@ def storage_shards(view: LeaderView) -> list[Member]:
 
 
 def with_durable_table(view: LeaderView, created: ClusterMap, name: str, now: float) -> ClusterMap:
-    """Make the new table ``name`` in the map ``created`` durable, if the shards have storage.
+    """Return the map ``created`` with a checkpoint folder assigned to its new table ``name``.
+
+    The map is returned unchanged if no shard has storage for checkpoints.
 
     Raises:
         NotReady: The storage may hold a table of that name.

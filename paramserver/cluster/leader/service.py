@@ -230,7 +230,7 @@ class Leader:
                 await self.coordinator.records.put_outcome(run.name, outcome)
 
     async def _withdraw_orphaned_runs(self, view: LeaderView) -> None:
-        """Withdraw each run whose driver has been gone for too long; see `RecoveryTimer`."""
+        """Delete the configuration of each run whose driver has been gone for too long."""
         for spec in view.runs.values():
             if spec.driver is None or not view.quiesced:
                 continue
@@ -275,7 +275,7 @@ class Leader:
     async def finish_catch_up(
         self, sender: PeerId, successor: PeerId, chain_version: int, owners: Collection[ChainOwner]
     ) -> None:
-        """Record that a replica has caught up; see `failover.finish_catch_up`.
+        """Update the cluster map, because the replica ``successor`` has caught up with ``sender``.
 
         Raises:
             NotReady: This peer is not the leader.
@@ -327,7 +327,10 @@ class Leader:
                 raise NotReady(f"the leader cannot read the cluster map: {error}") from error
 
     async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
-        """Write the map that ``change`` returns, if it is new, and return its revision."""
+        """Apply the function ``change`` to the cluster's state, and store the map that it returns.
+
+        The map is written only if it is newer than the stored map. The result is its revision.
+        """
         if not self.leads:
             raise NotReady("this peer is not the cluster leader: retry the request")
         async with self._lock:
@@ -456,9 +459,10 @@ class Leader:
     async def _outcomes(
         self, runs: Mapping[str, RunSpec | RunEntry]
     ) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the runs that have ended, and the runs whose outcome is from an earlier attempt.
+        """Return the names of the runs that have ended, and of those with an outdated outcome record.
 
-        Also reports invalid outcome and configuration documents.
+        An outcome is outdated if it is from an earlier attempt of the run. The method also reports
+        invalid outcome and configuration documents.
         """
         records = self.coordinator.records
         outcomes = await records.outcomes()

@@ -243,7 +243,10 @@ class RunSpec(FrozenModel):
         return self
 
     def examples_in(self, epoch: int) -> int:
-        """Return the examples to assign in an epoch (from 0); ``max_steps`` may cut the last short."""
+        """Return the number of examples to assign to workers in an epoch, which is counted from 0.
+
+        In a DiLoCo run, ``max_steps`` may shorten the last epoch.
+        """
         if self.max_steps is None or self.diloco is None:
             return self.examples
         steps = self.max_steps - epoch * -(-self.examples // self.batch_size)
@@ -290,7 +293,7 @@ class RunSpec(FrozenModel):
 
     @property
     def optimizer(self) -> Optimizer:
-        """The optimizer that the recipe configures: the workers' if they have one, else the table's."""
+        """The run's main optimizer: the workers' local optimizer if any, or else the shards'."""
         return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
 
     def shard_rate(self, fixed_rate: float | None) -> float | None:

@@ -53,10 +53,10 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
 
 @lru_cache(maxsize=64)
 def even_bounds(size: int, slices: int) -> tuple[int, ...]:
-    """Partition the ``size`` dense elements of a table that also has sparse tables.
+    """Return the slice boundaries for a table with ``size`` dense weights and with sparse tables.
 
-    The result has the same form as that of `slice_bounds`. There are at least ``slices`` slices, and
-    some of them may have no dense elements.
+    Slice ``i`` has the dense weights ``[bounds[i], bounds[i + 1])``. There are at least ``slices``
+    slices, and some of them may have no dense weights.
     """
     slices = min(max(slices, -(-size * ITEMSIZE // MAX_MIXED_SLICE_BYTES)), MAX_SLICES)
     slice_bytes = max(-(-size * ITEMSIZE // slices), MIN_SLICE_BYTES)

@@ -100,7 +100,10 @@ async def check_cluster(
 async def _listen(
     findings: Findings, network: Network, cluster: ClusterConfig, members: Sequence[MemberInfo]
 ) -> tuple[str, Listener]:
-    """Listen where a peer on this machine would; return the address that it would advertise."""
+    """Open a test listener where a peer on this machine would listen, for members to dial.
+
+    The result is the address that such a peer would advertise, and the listener.
+    """
 
     def refuse(request: Request[object]) -> Response:
         raise Unsupported("this is `paramserver doctor`, which serves no requests")

@@ -43,7 +43,7 @@ def send_bytes(request: Request[object], replicas: int = 1) -> Response:
 
 
 async def measure_link(channel: Channel, timeout: float) -> Link:
-    """Return an idle channel's round trip, and the rate of its slower direction.
+    """Measure an idle connection's round-trip time, and its rate in the slower direction.
 
     Raises:
         RequestFailed: A request made no progress for ``timeout`` seconds.

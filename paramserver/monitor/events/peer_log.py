@@ -150,7 +150,10 @@ class RunLog:
         self._follow(document, removed=False)
 
     def _follow(self, document: Mapping[str, object] | None, *, removed: bool) -> None:
-        """Log the selected run's new events, and its outcome if it finished or was `removed`."""
+        """Log the new events in a run's status ``document``, and the run's outcome once it has ended.
+
+        ``removed`` is True if the run is no longer in the cluster map.
+        """
         if self._attempt is None or self._ended:
             return
         name, outcome = self._attempt[0], "ended"
@@ -168,7 +171,10 @@ class RunLog:
 
 
 class _Debouncer:
-    """A flag that is set once a condition has held for `DEBOUNCE` seconds, until it stops."""
+    """Ignores brief conditions: its flag is set only after one has held for `DEBOUNCE` seconds.
+
+    The flag is cleared as soon as the condition stops holding.
+    """
 
     def __init__(self) -> None:
         self._since: float | None = None

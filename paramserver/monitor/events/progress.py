@@ -79,7 +79,7 @@ class EventLines:
                 self.flush()
 
     def flush(self) -> None:
-        """Write the most recent pending epoch, even if that exceeds the rate limit."""
+        """Print the summary of the latest epoch if the rate limit has held it back."""
         self._write_epochs(at_least=1)
 
     def _write_epochs(self, *, keep: int = 0, at_least: int = 0) -> None:

@@ -100,12 +100,15 @@ class HealthMonitor:
         return GetHealthReply(self.problems(), self.checkpoints(), self._published.rows)
 
     def problems(self) -> list[Problem]:
-        """Return the problems that this peer sees or the leader published, the most serious first."""
+        """Return the cluster's known problems, with the most serious first.
+
+        They combine this peer's own observations with the report that the leader has published.
+        """
         local = [*self._coordination_problems(), *self._stopped_tables(), *self.own.problems]
         return merge_problems(local, self._published.problems)
 
     def checkpoints(self) -> dict[str, RunCheckpoint]:
-        """Return the checkpoint of each active run whose scheduler has reported one, by name."""
+        """Return the latest known checkpoint of each active run, by the run's name."""
         known = self._published.checkpoints | self.own.checkpoints
         return {name: known[name] for name in self.view.map.runs if name in known}
 
@@ -224,7 +227,10 @@ class HealthMonitor:
     async def publish(
         self, coordinator: Coordinator, leader: Leader, detector: FailureDetector
     ) -> None:
-        """Keep the coordinator's report up to date while this peer leads, until cancelled."""
+        """Publish the cluster's health report in the coordinator while this peer is the leader.
+
+        The method keeps the report up to date until it is cancelled.
+        """
         tracker, elected = HealthTracker(), self.clock()
         rows_due = elected
         while True:

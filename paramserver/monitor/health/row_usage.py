@@ -81,7 +81,10 @@ def describe_rows(
 
 
 def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
-    """Return the shards' reports with at most `MAX_COUNTS` counts, preferring the largest tables."""
+    """Trim the shards' reports of sparse table sizes to `MAX_COUNTS` row counts in total.
+
+    The counts of the largest tables are kept.
+    """
     sizes: dict[str, tuple[int, int]] = {}
     for report in reports.values():
         for table, part in report["tables"].items():
@@ -99,7 +102,7 @@ def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
 
 
 def have_same_slices(one: Mapping[str, ShardRows], other: Mapping[str, ShardRows]) -> bool:
-    """Return True if both sets of shard reports cover the same numbers of slices.
+    """Return True if two sets of the shards' reports on sparse tables cover equally many slices.
 
     The numbers of rows and bytes in the reports are not compared.
     """

@@ -1,4 +1,4 @@
-"""How many local steps to suggest for DiLoCo."""
+"""Chooses which numbers of local steps between synchronizations to suggest for a DiLoCo run."""
 
 from __future__ import annotations
 

@@ -197,10 +197,10 @@ class _Costs:
         return spec.local_steps * timings.local_step(examples)
 
     def bsp(self) -> _Pace:
-        """Return the pace of BSP.
+        """Predict the speed of a BSP run.
 
-        A step computes, pushes, updates and pulls in turn, and its replication overlaps with the next
-        step.
+        Each step computes, pushes, updates and pulls in turn, and its replication overlaps with the
+        next step.
         """
         spec, timings, exchange = self._spec, self._timings, self._exchange
         count, pushes = exchange.microbatches, exchange.pushes / self._workers
@@ -225,7 +225,7 @@ class _Costs:
         return _Pace(exchange, _longest(path, replication), count * microbatch, examples)
 
     def asynchronous(self) -> _Pace:
-        """Return the pace of SSP and ASP.
+        """Predict the speed of an SSP or ASP run.
 
         A worker pushes one minibatch and pulls the weights for another while it computes a third.
         """
@@ -250,10 +250,10 @@ class _Costs:
         return _Pace(exchange, time, minibatches * gradient, minibatches * spec.batch_size)
 
     def diloco(self) -> _Pace:
-        """Return the pace of DiLoCo.
+        """Predict the speed of a DiLoCo run.
 
-        With overlap, a fragment has a whole round for its transfers. Otherwise the workers wait for
-        them.
+        If transfers overlap with training, each part of the model has a whole round for its transfer.
+        Otherwise the workers wait for the transfers.
         """
         spec, timings, exchange, workers = self._spec, self._timings, self._exchange, self._workers
         assert spec.diloco is not None
@@ -292,12 +292,15 @@ class _Costs:
         return pull.seconds + (spec.epochs if spec.validation_examples else 1) * pause.seconds
 
     def _transfer(self) -> _Time:
-        """Return the time in which all workers push, or pull, one array each."""
+        """Predict the time that all workers need to push, or to pull, the whole table once each."""
         worker, shard = self._worker_arrays * self._array, self._shard_arrays * self._array
         return _Time({"shard link": shard} if shard > 1.01 * worker else {"worker link": worker})
 
     def _shard_link(self, pushes: float) -> _Time:
-        """Return the load of the busiest shard's link, if each worker pushes this many arrays."""
+        """Predict for how long the busiest network link is occupied during one exchange of updates.
+
+        ``pushes`` is the number of table-sized arrays that each worker pushes in that exchange.
+        """
         own = (1 - self._exchange.share) * self._array if self._exchange.local_workers else 0.0
         served = self._shard_arrays * self._array
         outgoing = _Time({"shard link": served + pushes * own}, replication=self._replication)
@@ -309,7 +312,7 @@ class _Costs:
         return _longest(worker, outgoing, incoming)
 
     def _chain(self, done: int) -> _Time:
-        """Return the time to pass an update down a chain and acknowledge it.
+        """Predict the time to copy an update to all replicas of a slice and to acknowledge it.
 
         The transfers of the first ``done`` hops are not counted.
         """
@@ -330,7 +333,11 @@ class _Costs:
         )
 
     def _overhead(self, requests: int, pushes: float) -> float:
-        """Return a worker's CPU time for ``requests`` to each primary."""
+        """Predict the CPU time that a worker spends on sending and receiving messages.
+
+        The worker sends ``requests`` requests to each primary, and pushes ``pushes`` table-sized
+        arrays.
+        """
         moved = self._worker_arrays * self._exchange.pulled * (pushes + 1)
         return requests * self._exchange.primaries * REQUEST_SECONDS + moved * BYTE_SECONDS
 

@@ -1,4 +1,4 @@
-"""What the cost model needs to know about a machine and its link."""
+"""The measurements of a machine and its network link from which a run's speed is predicted."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ PAYLOAD_FRACTION = 1448 / 1514
 
 
 class Link(NamedTuple):
-    """A machine's link: ``rate`` bytes of payload per second each way, ``round_trip`` in seconds."""
+    """The speed of a machine's network link.
+
+    ``rate`` is in bytes of payload per second in each direction, and ``round_trip`` is in seconds.
+    """
 
     rate: float
     round_trip: float
 
     @classmethod
     def nominal(cls, bandwidth: float, round_trip: float) -> Link:
-        """Return the link of ``bandwidth`` bits per second, including headers."""
+        """Return the `Link` for an advertised ``bandwidth`` in bits per second, including headers."""
         return cls(bandwidth / 8 * PAYLOAD_FRACTION, round_trip)
 
     @property
@@ -72,6 +75,6 @@ class Timings:
         return seconds * examples / largest
 
     def local_step(self, examples: float) -> float:
-        """Return the seconds of a step of a worker's own optimizer."""
+        """Predict the seconds that a worker needs for one local optimizer step on ``examples``."""
         gradient = self.gradient(examples)
         return max(gradient + self.local_overhead, gradient / 10)

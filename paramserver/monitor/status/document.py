@@ -245,7 +245,10 @@ def describe_cluster(
 def describe_tables(
     cluster_map: ClusterMap, rows: Mapping[str, ShardRows]
 ) -> dict[str, TableDocument]:
-    """Describe each table in the cluster map, keyed by table name, given the shards' ``rows``."""
+    """Return the status document's entry for each table in the cluster map, by table name.
+
+    ``rows`` holds the shards' reports of the sizes of their sparse tables.
+    """
     documents: dict[str, TableDocument] = {}
     for name, entry in sorted(cluster_map.tables.items()):
         served: Counter[Member] = Counter()

@@ -84,7 +84,7 @@ class StatusBuilder:
                 log.info("%s", "; ".join(["healthy", *lines]))
 
     def document(self) -> Status:
-        """Return the status document."""
+        """Return the JSON-serializable status of this peer, its cluster and the cluster's runs."""
         peer, coordinator = self.peer, self.coordinator
         members = coordinator.members.current if coordinator is not None else {}
         status = describe_cluster(

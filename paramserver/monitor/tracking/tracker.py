@@ -23,7 +23,9 @@ NOTICE_AFTER = 3.0
 
 
 class Writer(Protocol):
-    """Where curves are stored. The methods are called on one thread, and may block or raise.
+    """The interface of a destination for a run's metric curves, such as TensorBoard or MLflow.
+
+    All methods are called on one background thread, and may block or raise.
 
     Attributes:
         name: What messages call it.
@@ -32,7 +34,7 @@ class Writer(Protocol):
     name: str
 
     def write(self, batch: Sequence[Points]) -> None:
-        """Store points. It is called again after a failure, with later points."""
+        """Store a batch of metric points. If the call fails, later batches are still passed to it."""
 
     def finish(self, status: str) -> None:
         """Record that the run is "done", "stopped" or "failed", and release any resources."""

@@ -65,5 +65,5 @@ class BootstrapInfo:
 
     @classmethod
     def read(cls, path: Path) -> BootstrapInfo:
-        """Read a file that `write` created; see `decode` and `read_private_file` for the errors."""
+        """Read a cluster's address and secret from a private file that `write` created."""
         return cls.decode(read_private_file(path, "--bootstrap"), f"in {path}: --bootstrap")

@@ -1,4 +1,7 @@
-"""A child process that is tied to its parent by a lifeline, and writes to a log file."""
+"""Manages a child process that writes to a log file, and exits when its parent does.
+
+The child watches a pipe from its parent, the *lifeline*, which closes when the parent exits.
+"""
 
 from __future__ import annotations
 

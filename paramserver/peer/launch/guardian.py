@@ -1,4 +1,7 @@
-"""A tiny process that cleans up after this one, even after SIGKILL."""
+"""Starts a small helper process that runs a cleanup command when this process ends.
+
+The command runs even if this process is killed with SIGKILL.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ class Guardian:
         self.lifeline, self.group = self._pipe.fileno(), self._process.pid
 
     def clean_up(self, timeout: float) -> bool:
-        """Run the command now, unless it already ran.
+        """Make the helper process run its cleanup command now, unless the command already ran.
 
         Returns:
             Whether it succeeded within ``timeout`` seconds. If it is slower, it keeps running.

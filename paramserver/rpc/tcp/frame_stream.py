@@ -288,7 +288,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     # Liveness
 
     def _start_liveness_checks(self, idle_timeout: float, idle_ticks: int) -> None:
-        """Start the periodic liveness check; see `paramserver.rpc.tcp.liveness`."""
+        """Start the timer that periodically checks whether the remote end is still responsive."""
         self._interval = idle_timeout / TICKS_PER_IDLE_TIMEOUT
         self._idle_interval = idle_ticks * self._interval
         self._call_later(self._interval, self._tick)

@@ -42,7 +42,7 @@ class TcpNetwork:
         self.traffic = Traffic()
 
     async def connect(self, address: str, timeout: float) -> Connection:
-        """Connect; see `paramserver.rpc.tcp.dial.connect`."""
+        """Open an authenticated connection to the peer at ``address`` within ``timeout`` seconds."""
         return await connect(
             address,
             self._identity,
@@ -56,7 +56,7 @@ class TcpNetwork:
     async def listen(
         self, host: str, port: int, handler: Handler, budget: ReceiveBudget
     ) -> tuple[str, Server]:
-        """Listen; see `paramserver.rpc.tcp.server.Server.listen`."""
+        """Start a server that passes requests to ``handler``, and return its address and the server."""
         server = Server(
             self._identity,
             self._secret,

@@ -21,7 +21,7 @@ _INTERIM = int(Flags.INTERIM)
 
 
 class RequesterMemory:
-    """A sink that reads a reply's body directly into the requester's buffers."""
+    """Receives a reply's body directly into the buffers that the requester has provided."""
 
     __slots__ = ("views",)
 

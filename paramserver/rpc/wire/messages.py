@@ -53,9 +53,9 @@ class Welcome:
 
 @message(FAILURE)
 class Failure:
-    """An error reply to a request or handshake message; see `paramserver.errors`.
+    """An error reply to a request or to a handshake message.
 
-    Outside a request it explains why the sender is closing the connection.
+    If it answers no request, it explains why the sender is closing the connection.
     """
 
     code: str

@@ -114,7 +114,7 @@ class Receiver:
         return sum(map(len, self._views)) - self._filled
 
     def open(self, limits: Limits) -> None:
-        """Raise the size limits to ``limits`` after a successful handshake."""
+        """Accept frames up to the sizes in ``limits``, now that the handshake has succeeded."""
         self._limits = limits
         self._scratch_size = SCRATCH_SIZE
         self._resize(SCRATCH_SIZE)

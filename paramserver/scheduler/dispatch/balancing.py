@@ -52,7 +52,7 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
 
 
 def _makespan(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> float:
-    """Return the predicted seconds of a step, which are those of the slowest worker.
+    """Predict the seconds of a BSP step, which lasts as long as its slowest worker needs.
 
     A worker pulls the weights once, and pushes about one subtree for each set bit in its count of
     microbatches.

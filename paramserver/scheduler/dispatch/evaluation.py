@@ -48,7 +48,7 @@ class Evaluation:
 
     @classmethod
     def create(cls, number: int, split: Split, examples: int) -> Evaluation:
-        """Create pass `number` over a split of `examples` examples."""
+        """Create the evaluation pass with this `number`, dividing `examples` examples into ranges."""
         starts = range(0, examples, EVAL_RANGE_SIZE)
         spans = deque(Span(start, min(start + EVAL_RANGE_SIZE, examples)) for start in starts)
         return cls(number, split, examples, spans)
@@ -106,13 +106,16 @@ class Evaluations:
     incoming_stats: tuple[int, bytes] = field(default=(0, b""), repr=False)
 
     def start(self, split: Split, examples: int, now: float) -> None:
-        """Start a pass over a split of `examples` examples."""
+        """Start evaluating the model on the validation or test split, which has `examples` examples."""
         self.passes += 1
         self.started_at = now
         self.current = Evaluation.create(self.passes, split, examples)
 
     def task_for(self, worker: Worker, step: int | None, ranges: RangeAssigner) -> Evaluate | None:
-        """Return a range to evaluate with the weights of `step`, or None if all are assigned."""
+        """Assign `worker` a range of examples to evaluate with the weights of `step`.
+
+        The result is the worker's task, or None if all ranges are assigned to other workers.
+        """
         current, assignment = self.current, worker.assignment
         assert current is not None
         if assignment is None or not assignment.evaluate or assignment.epoch != current.number:

@@ -139,9 +139,10 @@ class RangeAssigner:
         return _train_range(assignment, stride, worker.step, statistics)
 
     def _enter(self, worker: Worker) -> None:
-        """Start counting a worker in the SSP staleness bound, at no earlier a step than the slowest.
+        """Start including a worker when the SSP staleness bound is enforced.
 
-        A worker that was idle would otherwise hold back all others until it had caught up.
+        A worker that was idle is first moved up to the step of the slowest worker. Otherwise it would
+        hold back all others until it had caught up.
         """
         worker.step = max(worker.step, self.bound.min_step or 0)
         self.bound.enter(worker.step)
@@ -329,7 +330,8 @@ class RangeAssigner:
     def withhold(self, worker: Worker) -> None:
         """Take an evicted worker's assignment from it, but do not offer it to other workers yet.
 
-        The examples can be reassigned only once every primary rejects the worker's pushes.
+        The examples can be reassigned only once every shard rejects the worker's pushes. Otherwise they
+        could be trained twice.
         """
         self._cancel_reservation(worker)
         assignment, worker.assignment = worker.assignment, None

@@ -72,11 +72,14 @@ class StalenessBound:
         return len(self.steps) > 1 and self.steps[0] < step <= self.steps[1]
 
     def admits(self, step: int) -> bool:
-        """Return True if a pull for `step` is within the staleness bound."""
+        """Return True if a worker may start `step` without getting too far ahead of the slowest."""
         return not self.steps or self.steps[0] >= step - self.staleness
 
     def release(self) -> Iterable[tuple[PeerId, int]]:
-        """Unblock the workers that are now within the bound, and return them with their steps."""
+        """Return the waiting workers that may continue now, each with the step that it waited for.
+
+        These workers are no longer too far ahead of the slowest worker, and are removed from `waiting`.
+        """
         if not self.waiting or self.min_step == self.checked_at:
             return ()
         self.checked_at = self.min_step

@@ -59,7 +59,10 @@ class WindowAssignment:
         return gaps
 
     def distribute(self, gaps: list[Span], workers: Sequence[Worker], counts: list[int]) -> None:
-        """Give `counts[i]` of the microbatches in `gaps` to `workers[i]`; remove them from `gaps`."""
+        """Assign `counts[i]` unassigned microbatches to `workers[i]`.
+
+        `gaps` lists the ranges of unassigned microbatches, and the assigned ones are removed from it.
+        """
         for worker, count in zip(workers, counts, strict=True):
             if count:
                 worker.plan += 1
@@ -111,7 +114,7 @@ class BspSteps:
 
     @property
     def horizon(self) -> int:
-        """The first step that is not assigned yet. No slice can have applied this step."""
+        """The first BSP step that has not been assigned to workers, and so cannot have been applied."""
         return self.assignments[-1].window.end if self.assignments else self.number
 
     @property
@@ -164,9 +167,10 @@ class BspSteps:
         return self.horizon > before
 
     def _next_position(self) -> tuple[int, int] | None:
-        """Return the (epoch, position) at which the next window starts, or None if it must wait.
+        """Return the epoch and the example position at which the next steps to assign begin.
 
-        No window is assigned beyond a validation or beyond the last epoch.
+        The result is None if no more steps can be assigned, because a validation is due or the last
+        epoch ends.
         """
         if not self.assignments:
             return self.epoch, self.position
@@ -233,7 +237,7 @@ class BspSteps:
         return any(peer in assignment.ranges for assignment in self.assignments)
 
     def plan_for(self, worker: Worker, workers: Workers) -> StepPlan:
-        """Return the task that tells a worker its microbatches in all assigned, unfinished steps."""
+        """Return the `StepPlan` that lists a worker's microbatches in all unfinished steps."""
         windows = [
             AssignedWindow(item.window, [(span.start, span.stop) for span in own])
             for item in self.assignments

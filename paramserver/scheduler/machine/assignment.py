@@ -46,7 +46,7 @@ def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
 
 
 def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
-    """Allow an SSP worker to pull for `step`, and record the staleness of that pull."""
+    """Allow an SSP worker to pull the weights for `step`, and record how stale they may be."""
     worker, bound = run.workers.active.get(peer), run.ranges.bound
     if worker is not None and worker.assigned_at is None and peer not in run.idle:
         worker.assigned_at = now
@@ -100,13 +100,16 @@ def record_progress(
 
 
 def postpone_calibration(worker: Worker, now: float) -> None:
-    """Schedule a worker's next speed measurement. The interval doubles each time, up to a limit."""
+    """Schedule a worker's next speed measurement, doubling the interval up to a limit."""
     interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations - 1, 30)
     worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
 
 
 def reassign(run: Run, now: float) -> dict[PeerId, str]:
-    """Reassign overdue tasks if any worker is waiting; return the new stragglers with reasons."""
+    """Give the tasks of workers that are overdue to other workers, if any worker is idle.
+
+    The result maps each worker that was newly found to be a straggler to the reason.
+    """
     if run.in_bsp and run.idle:
         run.needs_scheduling = True  # a calibration may be due
     workers = [worker for worker in run.workers.active.values() if worker.straggling is None]

@@ -89,7 +89,7 @@ def _require_training(run: Run) -> None:
 
 
 def _require_optimizer(run: Run, setting: str) -> None:
-    """Raise an error unless an operator may change `setting` now.
+    """Raise an error unless an operator may change `setting`, such as the learning rate, now.
 
     The run must be training the whole model with an optimizer that its recipe configures.
     """

@@ -220,7 +220,7 @@ def _report(run: Run, report: Report, now: float) -> Answer | None:
 def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
     """Handle a DiLoCo worker's progress report, and return the reply.
 
-    The reply has the new ranges of examples that the worker asked for, and the current settings.
+    The reply has any new ranges of examples that the worker asked for, and the run's current settings.
     """
     run.workers.raise_if_evicted(worker.id)
     if progress.trained not in (0, worker.trained):  # only new examples count as progress

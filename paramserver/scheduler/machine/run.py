@@ -148,7 +148,7 @@ class Run:
 
     @property
     def final_step(self) -> int | None:
-        """The BSP step that has the newest weights; None in SSP and ASP."""
+        """The BSP step from which the run's newest weights can be pulled, or None in SSP and ASP."""
         return self.step.number if self.in_bsp else None
 
     @property
@@ -178,7 +178,7 @@ class Run:
         return self.statistics.seconds(self.evaluations.started_at if validating else now)
 
     def reschedule(self) -> None:
-        """Note that the run's status changed, and that idle workers should be offered tasks again."""
+        """Record that the run's state has changed, so that idle workers are offered tasks again."""
         self.revision += 1
         self.needs_scheduling = True
 
@@ -276,7 +276,10 @@ class Run:
             self._after_update(bool(epochs), now)
 
     def _after_update(self, epoch_done: bool, now: float) -> None:
-        """Continue after an update; at the end of an epoch, check for divergence and validate."""
+        """Decide what the run does after a weight update: train on, validate, finish or fail.
+
+        Divergence is checked, and a validation is started, only at the end of an epoch.
+        """
         if epoch_done:
             self.needs_scheduling = True
             if self._fail_if_diverged(now, final=False):
@@ -514,16 +517,20 @@ class Run:
             self._continue_training(now)
 
     def request_snapshot(self, ahead: int) -> int:
-        """Schedule a BSP snapshot at least `ahead` steps from now, and return that step.
+        """Choose the BSP step at which the scheduler's state is captured for a checkpoint.
 
-        The step is never inside a window that is already assigned, because the shards may have passed
-        such a step by now.
+        The returned step is at least `ahead` steps from now. It is never before the first unassigned
+        step, because the shards may already have passed an assigned one.
         """
         self.snapshot, self.snapshot_step = None, max(self.step.number + ahead, self.step.horizon)
         return self.snapshot_step
 
     def snapshot_at(self, step: int) -> SnapshotAt | None:
-        """Return the reply to a request for the snapshot at `step`, or None to keep waiting."""
+        """Return the reply to a driver that waits for the scheduler's state at `step`, to save it.
+
+        The result is None if the run has not reached that step yet, so that the driver must keep
+        waiting.
+        """
         if self.snapshot is not None and self.snapshot["step"] == step:
             return SnapshotAt(step=step, state=self.snapshot)
         if self.halted or self.step.number >= step:  # a later request may have replaced this one
@@ -533,9 +540,10 @@ class Run:
     # Eviction
 
     def evict(self, peer: PeerId, reason: str, now: float, *, ban: bool = False) -> None:
-        """Evict a worker. Its range is reassigned only after `confirm_eviction`.
+        """Remove a failed or departing worker from the run.
 
-        The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
+        Its range of examples is reassigned only after `confirm_eviction`, once the shards reject its
+        pushes. The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
         """
         worker = self.workers.remove(peer, reason, now, ban=ban)
         if worker is None:

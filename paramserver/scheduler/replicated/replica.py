@@ -81,7 +81,11 @@ class RunReplica:
         await self._sender.run()
 
     async def _send_next(self, _: None) -> bool | None:
-        """Send the next batch of commands; see `ReplicationSender` for the result."""
+        """Send the next batch of scheduler commands to the next replica in the chain.
+
+        The result is True if the batch was acknowledged, False if sending failed, and None if there was
+        no batch.
+        """
         spec, replica = self.replicated.spec, self.replicated.replica
         batch, successor = replica.next_batch(self._clock()), replica.position.successor
         if batch is None or successor is None:

@@ -53,7 +53,7 @@ class LogEntry(NamedTuple):
 
 
 class CommandOutput(NamedTuple):
-    """The instructions that the run returned for the command with this `number`."""
+    """The side effects to execute once the scheduler command with this `number` is replicated."""
 
     number: int
     instructions: list[Instruction]

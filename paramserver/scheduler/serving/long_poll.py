@@ -27,7 +27,10 @@ class LongPolls(Generic[A]):
         self._requests: dict[PeerId, tuple[int, asyncio.Future[A | ParamserverError | None]]] = {}
 
     def deliver(self, peer: PeerId, result: A, command: int) -> None:
-        """Complete a worker's request with the result of `command`, unless the request is newer."""
+        """Answer a worker's open request with `result`, which the command number `command` produced.
+
+        A request that arrived after that command stays open, because the result is not meant for it.
+        """
         if peer in self._requests and self._requests[peer][0] <= command:
             self.complete(peer, result)
 

@@ -259,7 +259,7 @@ class SchedulerService:
         return result
 
     def suspect(self, peers: Iterable[Member]) -> None:
-        """Mark workers as suspected because their peers were removed from the chains."""
+        """Mark the workers among `peers` as probably dead, as the leader removed their replicas."""
         for peer in peers:
             if peer.id in self.run.workers.active:
                 self.handle(Suspected(*peer.id))

@@ -90,7 +90,7 @@ class EarlyStopping:
         )
 
     def check_time_limit(self, seconds: float) -> None:
-        """Set `reason` if `seconds` of training reach the configured time limit."""
+        """Record a reason to stop early if `seconds` of training have reached the time limit."""
         limit = self.spec.early_stopping.max_seconds
         if limit is not None and self.reason is None and seconds >= limit:
             self.reason = f"early stopping: reached the time limit of {limit:g} s"

@@ -186,7 +186,7 @@ class Statistics(Totals):
 
     @property
     def pretrained(self) -> PretrainedLayer | None:
-        """The layer being pretrained in the current epoch, or None if the whole model trains."""
+        """The layer that is being pretrained in the current epoch, or None outside pretraining."""
         return self.spec.pretraining_layer_at(self.epochs_done)
 
     def starts_new_stage(self, epoch: int) -> bool:

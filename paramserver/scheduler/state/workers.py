@@ -97,7 +97,7 @@ class Workers:
         return worker.id.name in self.disabled
 
     def disable(self, name: str, now: float) -> None:
-        """Mark a name as disabled. The caller reassigns the worker's tasks."""
+        """Stop giving work to the worker called `name`. The caller reassigns its current tasks."""
         self.disabled.add(name)
         self.journal.record_worker("disabled", name, now)
         if not self.enabled_count:  # only after a resume
@@ -164,7 +164,10 @@ class Workers:
         self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
 
     def remove(self, peer: PeerId, reason: str, now: float, *, ban: bool) -> Worker | None:
-        """Mark a worker as evicted and return it, or None if it was not active; see `Run.evict`."""
+        """Remove a worker from the active workers, record why, and return its record.
+
+        The result is None if the worker was not active. With `ban`, the worker may not rejoin.
+        """
         worker = self.active.pop(peer, None)
         if worker is not None:
             self.evicted[peer] = reason
@@ -184,7 +187,10 @@ class Workers:
         return worker
 
     def is_eligible(self, worker: Worker) -> bool:
-        """Return True if a worker may get regular tasks; see `eligible`."""
+        """Return True if a worker may get tasks, because it is neither disabled nor a straggler.
+
+        A straggler may get tasks too if all enabled workers are stragglers.
+        """
         if self.is_disabled(worker):
             return False
         return worker.straggling is None or all(w.straggling for w in self.enabled)

@@ -70,7 +70,10 @@ class SliceShadows:
         return sum([array.nbytes for array in arrays.values()])
 
     def knows(self, name: int) -> bool:
-        """Return True if ``name`` is a known shadow or `NO_SHADOW`, so that `pull` accepts it."""
+        """Return True if this shard can compress a pull relative to the worker's copy ``name``.
+
+        That is the case if it tracks that copy (shadow), or if ``name`` is `NO_SHADOW`.
+        """
         return name == NO_SHADOW or name in self._shadows
 
     def pull(

@@ -112,9 +112,9 @@ class SliceCodec:
     def advance(
         self, index: int, base: Floats, payload: Bytes, runner: CodecRunner = REFERENCE
     ) -> Floats:
-        """Return a new array that holds ``base`` plus the difference encoded in ``payload``.
+        """Return a new array that holds ``base`` plus the compressed difference in ``payload``.
 
-        It raises the same errors as `decode`.
+        ``index`` is the slice that both belong to.
         """
         out = aligned(len(base))
         self._decode(index, payload, out, runner, base[: self._lossy[index]])

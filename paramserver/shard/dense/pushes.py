@@ -146,7 +146,7 @@ class SequencedPush(Work):
         return f"<{type(self).__name__} of {self.worker}, new to {len(self.new)} slices>"
 
     def original_finished(self) -> bool:
-        """Return True once the earlier attempt that this retry duplicates is no longer in flight."""
+        """Return True once the first copy of this retried push is no longer being processed."""
         in_flight = self.table.dedup.in_flight(self.worker, self._message.sequence)
         return not in_flight & self.in_flight_mask
 

@@ -291,7 +291,7 @@ class StepWork(Work):
 
     @property
     def has_job(self) -> bool:
-        """True if there is something to compute, so the work must be submitted."""
+        """True if any slice has sums to add or a step to apply, so that this work needs to run."""
         return bool(self._open or self._measuring or self._closing)
 
     def prepare(self) -> Job:
@@ -358,7 +358,7 @@ class StepWork(Work):
         return ops
 
     def release(self) -> None:
-        """Free the sums that the job has read."""
+        """Free the partial gradient sums that this work has used as inputs."""
         while self._inputs:
             self._inputs.pop().free(self.table.buffers)
 
@@ -380,7 +380,11 @@ class StepWork(Work):
             record_vectors(table, slice_)
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Stop the table if the step overflowed, because added sums cannot be rolled back."""
+        """Handle a failure of the step's computation, and return the error to report.
+
+        The step's sums are discarded. If they overflowed, the table stops accepting updates, because
+        an addition cannot be undone.
+        """
         table = self.table
         if isinstance(error, NotFinite):
             step = min(slice_.step for slice_ in (*self._closing, *self._measuring))

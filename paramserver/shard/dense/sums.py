@@ -242,11 +242,11 @@ class StepSums:
 
     @property
     def has_additions(self) -> bool:
-        """True if there are additions or copies that `plan` has not returned yet."""
+        """True if gradient sums have arrived whose additions or copies `plan` has yet to schedule."""
         return bool(self._unplanned)
 
     def leave_requests(self) -> None:
-        """Schedule copies of the sums that point into request bodies, so that the bodies can be freed.
+        """Schedule copying gradient sums out of request buffers, so that these can be freed.
 
         The next call of `plan` returns the copy operations.
         """
@@ -306,7 +306,11 @@ class StepSums:
         node.operands = ()
 
     def borrow_total(self, inputs: list[SubtreeSum]) -> Floats:
-        """Return the float32 sum of a complete step, valid until the caller frees ``inputs``."""
+        """Return the summed gradient of a complete step, without removing it from this object.
+
+        The array stays valid until the caller frees the items of ``inputs``, to which this method may
+        add one.
+        """
         total = self._held[0]
         if total.body is not None:
             inputs.append(replace(total, body=total.body.acquire()))
@@ -320,7 +324,7 @@ class StepSums:
         return self._pop(0)
 
     def reset(self) -> None:
-        """Free all sums, and start the next step."""
+        """Free all gradient sums of the current BSP step, to be ready for the next step."""
         for held in self._held.values():
             held.free(self._buffers)
         self._held.clear()

@@ -1,4 +1,4 @@
-"""Builds the batches and payload arrays that bring a successor's slices up to date. No I/O."""
+"""Builds the messages that bring the next replica in a slice's chain up to date. No I/O."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ class BuildBatchesWork(Work):
 
 
 def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
-    """Return the next batches for slices of which this peer is a backup."""
+    """Return the batches of changes that this backup forwards to the next replica of each slice."""
     batches: list[OutgoingBatch] = []
     budget = MessageBudget()
     for local in slices:
@@ -229,7 +229,7 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
 
 
 def _sendable(batch: Batch[Change]) -> Batch[Change]:
-    """Return ``batch``, or a snapshot in its place if its changes would not fit in a message.
+    """Return a batch of changes to replicate, or a full snapshot if they exceed one message.
 
     That many changes can accumulate while a slow first snapshot is being sent.
     """
@@ -278,7 +278,7 @@ def _previous_needed(batch: Batch[Change]) -> int:
 
 
 def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRows | None:
-    """Return the rows that the successor may lack, if the table has sparse tables."""
+    """Return the sparse table rows to send to the next replica with ``batch``, or None if dense."""
     if source.rows is None:
         return None
     lacks = None if batch.prev_index is None else count_updates(batch.changes)
@@ -288,7 +288,7 @@ def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRow
 def _vector_delta(
     vectors: Vectors, batch: Batch[Change]
 ) -> tuple[VectorsState | None, Sequence[Floats]]:
-    """Return the solver vector metadata and arrays that the successor may lack."""
+    """Return the solver vectors to send to the next replica with ``batch``, with their metadata."""
     if batch.prev_index is None:
         return vectors.export(0) if vectors.revision else (None, ())
     for entry in batch.changes:

@@ -259,7 +259,10 @@ class ReplicatedTable:
     def _add(
         self, local: SliceReplica, rows: IncomingRows, piece: RowPiece, block: RowBlock
     ) -> None:
-        """Add a piece to ``rows``, or raise `OutOfMemory` if a joining replica has no room for it."""
+        """Add a received ``block`` of sparse table rows to ``rows``, which collects a batch's rows.
+
+        The method raises `OutOfMemory` if this replica is joining its chain and has no room for them.
+        """
         memory, joining = self._memory, local.replica.position.role is ReplicaRole.JOINING
         if joining and piece.update == SNAPSHOT_ROWS and memory.used + block.nbytes > memory.limit:
             # Replacing a failed replica must not exhaust the memory of the surviving shards.
@@ -270,9 +273,10 @@ class ReplicatedTable:
         rows.add(piece, block)
 
     def _staged(self, local: SliceReplica, transfer: tuple[int, int], pieces: int) -> IncomingRows:
-        """Return the rows that were sent ahead in ``transfer``.
+        """Return the sparse table rows that arrived in separate requests ahead of their batch.
 
-        Raises `Rejected` unless exactly ``pieces`` pieces of that transfer have arrived.
+        ``transfer`` identifies those requests. The method raises `Rejected` unless exactly ``pieces``
+        of them have arrived.
         """
         if not pieces:
             return IncomingRows(self._spec, self._memory, transfer)

@@ -228,7 +228,7 @@ class Replicator:
     async def _build_batches(
         self, replicated: ReplicatedTable, stream: ReplicationStream
     ) -> list[OutgoingBatch]:
-        """Return the batches to send next on a stream.
+        """Collect the pending changes of the slices that ``stream`` replicates, one batch per slice.
 
         Raises:
             ParamserverError: The batches could not be built, for example for lack of memory.

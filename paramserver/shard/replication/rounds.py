@@ -65,7 +65,10 @@ class RoundReader:
     def replay(
         self, index: int, update: RoundUpdate, payload: Floats, old: Sequence[Floats]
     ) -> Replay:
-        """Return the work of applying a round to a slice's ``old`` weights and optimizer state."""
+        """Return a `Replay`, which recomputes a DiLoCo round for the slice ``index`` on this backup.
+
+        ``old`` holds the slice's weights and optimizer state before the round.
+        """
         trainable = min(max(self._trainable - self._bounds[index], 0), old[0].size)
         return Replay(index, update, payload, old, trainable, self._codec)
 

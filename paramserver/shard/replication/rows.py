@@ -152,9 +152,9 @@ class IncomingRows:
                 store.reserve(sum([len(block.keys) for block in blocks]))
 
     def install(self, batch: RowsBatch, n: int, own: RowPartition) -> RowPartition:
-        """Apply the batch, and return this replica's rows.
+        """Apply a replicated batch's rows to this backup's rows ``own``, and return the result.
 
-        Call `prepare` first, with the same arguments.
+        A snapshot replaces the rows instead. Call `prepare` first, with the same arguments.
         """
         if batch.snapshot:
             own = self._snapshot or RowPartition(self._spec, self._memory)

@@ -1,4 +1,4 @@
-"""One replica of one slice, in the primary or backup role. No I/O."""
+"""One shard's copy of one slice, which is either the primary or a backup. No I/O."""
 
 from __future__ import annotations
 
@@ -108,12 +108,15 @@ class SliceReplica:
         return f"<SliceReplica {self.index}: {self.replica!r}>"
 
     def sends_to(self, successor: PeerId, depth: int) -> bool:
-        """Return True if this replica is at chain depth ``depth`` and sends to ``successor``."""
+        """Return True if this replica is at position ``depth`` of its chain, before ``successor``."""
         position = self.replica.position
         return position.successor == successor and position.depth == depth
 
     def promote(self, slice_: Slice, dedup: DedupLog, retained_steps: int) -> None:
-        """Become the primary: move the backup's state into ``slice_`` and the table's ``dedup`` log."""
+        """Turn this backup into the slice's primary, by moving its replicated state into ``slice_``.
+
+        The records with which retried pushes are recognized move into the table's ``dedup`` log.
+        """
         backup, self.backup, self.primary = self.backup, BackupState(), slice_
         slice_.replicated, slice_.vectors, slice_.squares = True, backup.vectors, backup.squares
         slice_.retained_steps, slice_.rows = retained_steps, backup.rows or slice_.rows

@@ -18,7 +18,7 @@ Key = Annotated[int, Field(ge=0, lt=1 << 64)]
 
 
 class PinnedStore(NamedTuple):
-    """Identifies one row store in a snapshot that `ReadSnapshot` has pinned.
+    """Identifies the rows of one sparse table in one slice of a snapshot taken by `ReadSnapshot`.
 
     ``updates`` is the slice's update count in that snapshot.
     """

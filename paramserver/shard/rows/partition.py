@@ -95,7 +95,7 @@ class RowMemory:
 
     @property
     def used(self) -> int:
-        """The bytes of the rows and of the dense weights."""
+        """The bytes of memory that the shard's sparse table rows and dense weights occupy."""
         return self.dense + sum([partition.nbytes for partition in self.partitions])
 
     def has_room(self, size: int, *, margin: float = 0.0) -> bool:
@@ -200,7 +200,11 @@ class RowPartition:
         self.stores[store].write(block, self.stores[store].find(block.keys))
 
     def restore(self, n: int, undo: Sequence[Sequence[RowBlock]] = ()) -> None:
-        """Set the update count of the loaded rows, and the undo logs of the last updates."""
+        """Finish loading the rows from a snapshot or checkpoint that was taken after ``n`` updates.
+
+        ``undo`` holds the undo logs of the last updates, which keep earlier versions of the rows
+        readable.
+        """
         self.n = n
         for before in undo:
             self._append(before, None)
@@ -300,7 +304,7 @@ class RowSnapshot:
             blocks[first:] = [merge_blocks(blocks[first:])]
 
     def _changes(self, store: int) -> list[RowBlock]:
-        """Return the undo logs of all updates since this version, oldest first."""
+        """Return the undo logs of all updates to a sparse table since this snapshot, oldest first."""
         snapshots = self.partition.snapshots
         return [block for one in snapshots[snapshots.index(self) :] for block in one._undo[store]]
 

@@ -33,7 +33,10 @@ MIN_EXAMINED = 1024
 
 @dataclass(slots=True)
 class _PinnedTable:
-    """The row snapshots of one table by slice, and the sorted keys of the store that is being read."""
+    """The snapshots of one table's sparse rows that a driver is reading, by slice.
+
+    It also caches the sorted keys of the sparse table that is currently being read.
+    """
 
     table: tuple[str, int]
     slices: dict[int, RowSnapshot] = field(default_factory=dict)
@@ -115,7 +118,10 @@ class RowSnapshotService:
         return snapshot
 
     async def _keys_from(self, pinned: PinnedStore, start: int) -> Keys:
-        """Return the ascending keys from ``start`` on that may have a row."""
+        """Return the sorted keys of a snapshot's rows, beginning at the key ``start``.
+
+        The result may include keys that have no row in the snapshot.
+        """
         snapshot, held = self._snapshot(pinned), self._pinned[pinned.snapshot]
         if held.sorting is None or held.sorting[0] != pinned:
             held.sorting = pinned, sorted_keys(snapshot, pinned.store)

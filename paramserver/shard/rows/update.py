@@ -89,7 +89,7 @@ def read_rows(
 
 
 def missing_bytes(partition: RowPartition, rows: Rows) -> int:
-    """Return the bytes needed to store the rows of a gradient that are new to the partition."""
+    """Return the bytes of memory needed for those of a gradient's ``rows`` that do not exist yet."""
     size = 0
     for store, block in zip(partition.stores, rows, strict=False):
         size += store.row_bytes * int(is_absent(store.take(store.find(block.keys))).sum())

@@ -130,7 +130,11 @@ class Vectors:
         ), ranges
 
     def check(self, state: VectorsState) -> None:
-        """Raise `Rejected` if ``state`` lists a vector that is neither included nor stored here."""
+        """Check that this backup can apply a replicated list of solver vectors, ``state``.
+
+        The method raises `Rejected` if a listed vector was neither sent with the list nor is stored
+        here.
+        """
         missing = [v.vector for v in state.vectors if not v.included and v.vector not in self]
         if missing:
             raise Rejected(f"vectors {missing} are neither in the batch nor on this replica")

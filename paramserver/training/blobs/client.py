@@ -1,4 +1,4 @@
-"""A worker's side of blob delivery: downloads chunks from the driver, and verifies their blob."""
+"""Downloads a run's data files (blobs) from the driver to a worker in chunks, and verifies them."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ class BlobClient:
         self.transferred = 0
 
     def fetch(self, digest: str) -> bytearray:
-        """Download a blob from a thread other than the event loop's; see `BlobFetcher.fetch`."""
+        """Download the data file whose content hash is ``digest``, blocking until it has arrived.
+
+        This method must not be called on the event loop's thread.
+        """
         result: concurrent.futures.Future[bytearray] = concurrent.futures.Future()
 
         def finish(task: asyncio.Task[bytearray]) -> None:
@@ -92,7 +95,7 @@ class BlobClient:
         self.transferred += size
 
     def start(self, digest: str) -> asyncio.Task[bytearray]:
-        """Start a download, which fails like `fetch` and is cancelled by `close`."""
+        """Start downloading the data file with the hash ``digest``, in a task that `close` cancels."""
         task = self._loop.create_task(self._download(digest))
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -166,7 +169,10 @@ class BlobClient:
     async def _request(
         self, chunk: Chunk, into: memoryview, on_progress: Callable[[int], None]
     ) -> ChunkReply | ChunkPending:
-        """Ask the driver; once it has proved unreachable, ask the relay instead."""
+        """Request one chunk of a data file from the driver.
+
+        If the driver has proved unreachable, the request goes to the scheduler's peer, which relays it.
+        """
         spec, address = self.spec, self.driver() if self._direct else None
         if address is not None:
             try:

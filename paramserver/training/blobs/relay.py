@@ -42,7 +42,7 @@ class _Delivery:
 
 @dataclass(slots=True)
 class _RelayedRun:
-    """The chunks of one attempt of a run, oldest first, and the progress of its driver."""
+    """The relay's state for one run: the chunks that workers want, and the driver's progress."""
 
     wanted: dict[Chunk, _Delivery] = field(default_factory=dict)
     cached: dict[Chunk, _Delivery] = field(default_factory=dict)

@@ -1,4 +1,7 @@
-"""The driver's side of blob delivery: replies to workers, directly or through the relay."""
+"""Serves a run's data files (blobs) from the driver to the workers.
+
+Workers that cannot reach the driver get them through a relay on the scheduler's peer.
+"""
 
 from __future__ import annotations
 

@@ -171,10 +171,10 @@ class BspTrainer(Trainer):
     # The plan
 
     def _floor(self, plan: StepPlan) -> int:
-        """Return the first step that is in the plan and is not known to be committed.
+        """Return the first step of ``plan`` that this worker may still have to compute.
 
-        With a solver, return the plan's first step, because the scheduler needs the loss of a step even
-        if the shards have already committed its gradient.
+        Steps that are known to be committed are skipped, unless the run uses a solver. A solver needs
+        the loss of a step even if the shards have already committed its gradient.
         """
         return plan.first if self.spec.uses_solver else max(plan.first, self._committed)
 
@@ -201,7 +201,10 @@ class BspTrainer(Trainer):
         return next(own, ())
 
     def _update_plan(self, plan: StepPlan) -> None:
-        """Adopt a newer plan, and stop waiting if it changes what this worker should do now."""
+        """Adopt the scheduler's newer assignment of microbatches to this worker.
+
+        A wait for the shards is interrupted if the new ``plan`` changes what the worker should do now.
+        """
         before, known = self._ranges(self._step), {item.window for item in self._plan.windows}
         self._plan = plan
         if self._waiting is None:
@@ -217,7 +220,10 @@ class BspTrainer(Trainer):
             self._waiting.reschedule(asyncio.get_running_loop().time())
 
     async def _unless_interrupted(self, request: Coroutine[Any, Any, T]) -> T:
-        """Await a request to the shards, which may wait for other workers."""
+        """Await a request to the shards, and raise `_Interrupted` if this worker abandons the step.
+
+        The request may take long, because the shards wait for the other workers' gradients.
+        """
         try:
             async with asyncio.timeout(None) as self._waiting:
                 return await request
@@ -280,7 +286,10 @@ class BspTrainer(Trainer):
                 self.thread.plan_ahead(Examples("train", window.epoch, span, step, info))
 
     async def _encoded(self, total: PartialSum) -> PartialSum:
-        """Compress a sum once, so that every retry sends the same bytes."""
+        """Return a gradient sum with its compressed form attached, if the table uses compression.
+
+        The sum is compressed only once, so that every retry of the push sends the same bytes.
+        """
         if self.spec.table.compression is None:
             return total
         started = self._now()

@@ -120,7 +120,7 @@ class ComputeThread:
         self._ahead = examples, loop.run_in_executor(self._executor, self._plan, examples)
 
     def drop_ahead(self) -> None:
-        """Discard what `plan_ahead` has begun, including its error."""
+        """Cancel the reading of row ids that `plan_ahead` started, and ignore any error from it."""
         if self._ahead is not None:
             (_, planning), self._ahead = self._ahead, None
             if not planning.cancel() and not planning.cancelled():
@@ -224,7 +224,11 @@ class ComputeThread:
         return result if self.in_place is not None else self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
-        """Validate a training result; see `paramserver.training.worker.results.checked`."""
+        """Validate the loss weight, unused ranges and parameter groups in a `Compute`'s result.
+
+        The method returns the valid result, and raises `UserError` if the run's mode does not support
+        them.
+        """
         spec = self._spec
         if is_plain(result) or not result.finite:
             return result

@@ -86,7 +86,7 @@ class Fragment:
 
     @property
     def is_free(self) -> bool:
-        """True if the next push need not wait for the network."""
+        """True if this fragment of the model can be pushed again, as no exchange is still under way."""
         return self.arrived or not self.in_flight
 
 
@@ -226,7 +226,10 @@ class DilocoTrainer(Trainer):
         return True
 
     async def _take_steps(self, session: _Session, most: int) -> bool:
-        """Train the next minibatches of the first range; return False if the result was not finite."""
+        """Take up to ``most`` local steps on the worker's current range of examples.
+
+        The result is False if the steps produced NaN or infinity.
+        """
         work = session.ranges[0]
         count = max(min(most, MAX_STEPS_PER_CALL, int(CALL_SECONDS / self._step_seconds)), 1)
         size, stop = work.batch_size, min(work.start + count * work.batch_size, work.stop)
@@ -373,7 +376,7 @@ class DilocoTrainer(Trainer):
         await self._merge(session)
 
     async def _flush(self, session: _Session, group: asyncio.TaskGroup) -> None:
-        """Push every fragment once more, so that the shards have all of this worker's steps."""
+        """Push the local changes to every part of the model a last time, so that no step is lost."""
         session.flushing = True
         assert session.state is not None
         count = len(session.fragments)

@@ -30,7 +30,7 @@ class LocalWeights:
         self._result = aligned(table.size if self._in_place is None else 0)
 
     def reset(self, weights: Floats) -> None:
-        """Start over from these weights, float32 [size]."""
+        """Replace the worker's local weights with ``weights``, which is float32 [size]."""
         np.copyto(self.array, weights)
         self.upload(slice(0, len(weights)))
 

@@ -51,7 +51,10 @@ class WeightPrefetcher:
         self._prefetched = NO_WEIGHTS
 
     def invalidate(self) -> None:
-        """Mark the front buffer as empty; after an error it may hold another attempt's weights."""
+        """Mark the worker's current weights as unusable, so that new weights must be pulled.
+
+        After an error, they may belong to another attempt of the run.
+        """
         self.iteration = NO_WEIGHTS
         self._on_device = False
 
@@ -116,7 +119,7 @@ class WeightPrefetcher:
         self.swap(EVAL_WEIGHTS, exact=exact)
 
     def swap(self, iteration: int, *, exact: bool = False) -> None:
-        """Bring the back buffer, which holds the weights of ``iteration``, to the front."""
+        """Start computing with the weights of ``iteration``, which are in the spare buffer."""
         self.front, self._back = self._back, self.front
         self.iteration = iteration
         self._is_approximate = self.spec.compression is not None and not exact

@@ -111,7 +111,7 @@ class WorkerRole:
     async def _finish_step(
         self, seconds: float, has_ended: Callable[[], bool] = lambda: False
     ) -> None:
-        """Let the current incarnation, if any, leave its run at the end of its step."""
+        """Ask the training loop to leave its run after the current step, and wait up to ``seconds``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         if self._worker is not None:
@@ -223,7 +223,10 @@ class WorkerRole:
                 await cancel_and_wait(task)
 
     async def _hand_over(self, peer: PeerContext, spec: RunSpec) -> None:
-        """Leave a run at the end of the step, while telling the next run to wait for this worker."""
+        """Leave the run ``spec`` after the current step, because this worker is moving to another run.
+
+        Meanwhile, heartbeats tell the next run's scheduler to wait for this worker.
+        """
 
         async def announce() -> None:
             with contextlib.suppress(ParamserverError):  # joining that run deals with its errors
@@ -293,7 +296,11 @@ class WorkerRole:
     async def _build(
         self, peer: PeerContext, spec: RunSpec, blobs: BlobClient
     ) -> tuple[Compute, str] | None:
-        """Prepare for a run while heartbeats report the progress; None if this worker cannot train."""
+        """Load a run's data and build its model, while heartbeats tell the scheduler the progress.
+
+        The result is the `Compute` and the data's fingerprint, or None if this worker cannot train the
+        run.
+        """
         loop = asyncio.get_running_loop()
         reporter = self._reporter(peer.me, peer, spec, "")
         reporter.activity = "starting" if self._opening.done() else "compiling kernels"
@@ -315,7 +322,7 @@ class WorkerRole:
         return Reporter(spec, me, self.device, self._backend.kind, fingerprint, peer.pool, address)
 
     async def _train(self, worker: RunWorker) -> str:
-        """Run one incarnation; return the run's final status, or "left"."""
+        """Run a worker's training loop, and return the run's final status, or "left" if it left."""
         self._worker = worker
         try:
             return (await worker.run()).status

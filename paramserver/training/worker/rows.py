@@ -120,7 +120,10 @@ class RowFetcher:
             self._current = None
 
     def read(self, table: str, ids: Ids) -> Floats:
-        """See `paramserver.training.task.RowReader.read`."""
+        """Return the rows with the given ``ids`` from a sparse table, as float32 [ids, dim].
+
+        Rows that were not pulled in advance are pulled now, which blocks the calling compute thread.
+        """
         if (call := self._current) is None:
             raise UserError(
                 f"the rows of {table!r} can be read only during a step or an evaluation"

@@ -62,9 +62,11 @@ class SpeedMeter:
         self._computing = now, examples, following
 
     def end_microbatch(self, now: float, *, typical: bool) -> float:
-        """Record the end of a microbatch and return its duration.
+        """Record the end of a microbatch, and return its duration in seconds.
 
-        The short step at the end of an epoch is not ``typical``: overhead dominates it.
+        Pass ``typical=False`` for an unusually small microbatch, such as an epoch's last. Overhead
+        dominates its duration, so it counts toward the speed estimate only if there is no other
+        measurement.
         """
         assert self._computing is not None
         (started, examples, _), self._computing = self._computing, None

@@ -28,12 +28,12 @@ class Stopwatch:
         self._since: float | None = None
 
     def start(self) -> None:
-        """Start recording, or continue."""
+        """Start or resume attributing the worker's time to computing, the network or waiting."""
         self.lap()
         self._since = self._clock()
 
     def stop(self) -> None:
-        """Record the time until now, and nothing more until `start`."""
+        """Record the time that has passed, and stop measuring until `start` is called again."""
         self.lap()
         self._since = None
 
@@ -49,7 +49,7 @@ class Stopwatch:
             self._active[activity] -= 1
 
     def lap(self) -> None:
-        """Record the time until now, unless the stopwatch is stopped."""
+        """Attribute the time since the last call to the current activity, unless stopped."""
         if self._since is not None:
             now, active = self._clock(), self._active
             use = "compute" if active["compute"] else "network" if active["network"] else "waiting"

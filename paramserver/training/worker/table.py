@@ -31,7 +31,7 @@ class WorkerTable(TableClient):
     _feedback: ErrorFeedback | None = None
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
-        """Allocate what `encode` and approximate pulls need, if the table has compression."""
+        """Set up the state for compressing pushes and pulls, if the table uses compression."""
         if (spec := self._spec).compression is not None:
             codec = SliceCodec(spec)
             self._shadows = ShadowClient(codec, runner, str(self.me))

@@ -39,7 +39,7 @@ class LocalLink:
 
 
 class TreeHost:
-    """A znode tree with its request service and session expiry timer."""
+    """Hosts the coordination store in this process: its znodes, request service and expiry timer."""
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self._clock = clock
@@ -53,7 +53,7 @@ class TreeHost:
             self.tree.tick(self._clock())
 
     async def dial(self, seconds: float) -> StoreLink:
-        """Return an in-process link to the service."""
+        """Return a link that calls the coordination store directly, without a network connection."""
         return LocalLink(self.service)
 
 

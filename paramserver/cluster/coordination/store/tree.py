@@ -356,7 +356,7 @@ class Tree:
     # Events
 
     def _fire_entry(self, path: str) -> None:
-        """Fire the watches triggered by creating or deleting the znode at ``path``."""
+        """Fire the watches that are triggered when the znode at ``path`` is created or deleted."""
         self._fire((path, "data"))
         self._fire((path, "children"))
         self._fire((_parent_of(path), "children"))

@@ -112,7 +112,10 @@ class ZooKeeperConnection:
     # Requests
 
     async def call(self, request: Any, path: str, **detail: object) -> bytes:
-        """Send a request and return the reply's payload; see `call_with_zxid`."""
+        """Send a request to ZooKeeper, and return the payload of its reply.
+
+        `call_with_zxid` describes the arguments and errors.
+        """
         return (await self.call_with_zxid(request, path, **detail))[1]
 
     async def call_with_zxid(self, request: Any, path: str, **detail: object) -> tuple[int, bytes]:

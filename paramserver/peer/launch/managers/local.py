@@ -23,13 +23,20 @@ class LocalLauncher:
         self._started: set[str] = set()
 
     def connect(self) -> str:
-        """Create the processes now, so that their slow imports overlap with loading the data."""
+        """Create the peers' processes, and return the loopback address at which the driver listens.
+
+        The processes wait for `start`. Creating them early lets their slow imports overlap with loading
+        the data.
+        """
         for name in self._job.commands:
             self._spawn(name)
         return LOOPBACK
 
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
-        """Let the waiting processes join, and replace those that exited."""
+        """Send ``bootstrap`` to the processes of the peers ``names``, so that they join the cluster.
+
+        A peer that was started before gets a new process first.
+        """
         for name in names:
             if name in self._started:
                 self._children[name].close_lifeline()

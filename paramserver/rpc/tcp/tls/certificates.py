@@ -25,7 +25,10 @@ _MEMBER = x509.Name.from_rfc4514_string("CN=paramserver member")
 
 
 class Issued(NamedTuple):
-    """The authority's certificate, and a member's certificate and private key, all in PEM."""
+    """The TLS credentials that `issue` generates for one member of a cluster, in PEM format.
+
+    They are the certificate authority's certificate, and the member's certificate and private key.
+    """
 
     authority: str
     certificate: str

@@ -112,7 +112,7 @@ class TlsSession:
             self.established = True
 
     def detach(self) -> bytes:
-        """Stop using TLS, and return the bytes that were received after the last record."""
+        """Stop using TLS, and return any plaintext that arrived after the last TLS record."""
         while self._queue:
             self._encrypt_chunk()
         return self._incoming.read()

@@ -64,7 +64,7 @@ class Api:
         self._dynamic = kubernetes.dynamic.DynamicClient(self._client, discoverer=lambda *_: None)
 
     def request(self, method: str, resource: str, body: object = None, **query: object) -> Any:
-        """Send a request, and return the decoded JSON reply; see `request_text`."""
+        """Send a request to the Kubernetes API server, and return its decoded JSON reply."""
         text = self.request_text(method, resource, body, **query)
         try:
             return json.loads(text)

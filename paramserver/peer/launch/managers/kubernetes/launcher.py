@@ -62,7 +62,7 @@ PERMISSIONS = {
 
 @dataclass(slots=True)
 class _Deadline:
-    """The deadline of a Job that was submitted at the monotonic time ``created``."""
+    """The time limit of a Kubernetes Job, in ``seconds`` after the monotonic time ``created``."""
 
     created: float
     seconds: int = math.ceil(PENDING_DEADLINE)
@@ -155,7 +155,11 @@ class KubernetesLauncher:
                     )
 
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
-        """Create the Jobs, and then their Secrets, for which the pods wait."""
+        """Start the peers ``names`` by creating Kubernetes Jobs for them.
+
+        Each Job's Secret, which holds ``bootstrap``, is created after the Job. The pods wait until it
+        exists.
+        """
         for peers in group_peers(names):
             name, limit = f"{self._run}-{self._submitted}", _Deadline(time.monotonic())
             self._submitted += 1
@@ -172,7 +176,7 @@ class KubernetesLauncher:
         return self._api.request("POST", "jobs", body, fieldValidation="Strict", **query)
 
     def poll(self) -> Mapping[str, PeerStatus]:
-        """Return each peer's status, and extend the deadlines."""
+        """Return each peer's status from its pod, and extend the time limits of the peers' Jobs."""
         jobs = {job["metadata"]["name"]: job for job in self._list("jobs")}
         pods = {_slot_of(pod): pod for pod in self._list("pods")}
         refusals: dict[str, PeerStatus | None] = {}

@@ -11,10 +11,10 @@ from typing import Any
 
 
 def define_actor() -> Any:
-    """Return the actor's class.
+    """Define and return the class of the Ray actor that runs a peer.
 
-    Ray ships a local class by value, so the actor also starts on a node where this package is
-    missing or has another version, and can say so. It must refer to no global of this package.
+    Ray ships a local class by value, so the actor also starts on a node where this package is missing
+    or has another version, and can say so. It must refer to no global of this package.
     """
     import ray
 
@@ -51,7 +51,10 @@ def define_actor() -> Any:
             return ray.get_runtime_context().get_node_id(), socket.gethostname()
 
         def status(self, offset: int, limit: int) -> tuple[int | None, bytes, int]:
-            """Return the exit code, the last ``limit`` bytes after ``offset``, and the log's size."""
+            """Return the peer's exit code (None while it runs), its new output, and its log's size.
+
+            The output is what follows byte ``offset`` of the log, limited to the last ``limit`` bytes.
+            """
             code = self._child.process.poll() if self._child is not None else 3
             size = os.fstat(self._log.fileno()).st_size
             offset = max(offset, size - limit)

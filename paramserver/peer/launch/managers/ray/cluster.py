@@ -1,4 +1,4 @@
-"""This process's connection to a Ray cluster. All uses of Ray's private modules are here."""
+"""Connects this process to a Ray cluster. All uses of Ray's private modules are in this module."""
 
 from __future__ import annotations
 
@@ -100,8 +100,8 @@ def _find_cluster(address: str | None) -> str | None:
 def _initialize(address: str | None) -> None:
     """Call ``ray.init`` on a thread of its own.
 
-    On the main thread Ray would replace the handler of SIGTERM. The thread never exits, because
-    Linux would then kill the processes of a local cluster.
+    On the main thread, Ray would replace the handler of SIGTERM. The thread never exits, because Linux
+    would then kill the processes of a local cluster.
     """
     import ray
 

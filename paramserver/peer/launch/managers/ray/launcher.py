@@ -60,7 +60,7 @@ class RayLauncher:
         self._bootstrap = b""
 
     def connect(self) -> str:
-        """Connect to a cluster or start a local one; see `cluster.connect`."""
+        """Connect to a Ray cluster or start a local one, and return this machine's address in it."""
         settings = self._job.config.ray
         host = cluster.connect(settings.address)
         self._actor_class = define_actor()
@@ -84,7 +84,11 @@ class RayLauncher:
         return {resource: amount for resource, amount in need.items() if amount}
 
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
-        """Request actors. A peer whose actor lives restarts in it, and so keeps its reservation."""
+        """Start each of the peers ``names`` in a Ray actor.
+
+        A peer whose previous actor is still alive restarts in that actor, and so keeps its reserved
+        resources.
+        """
         self._bootstrap = bootstrap.encode()
         draining = cluster.draining_nodes()
         for name in names:
@@ -99,7 +103,7 @@ class RayLauncher:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Request the missing actors, and record why each peer that has no node must wait."""
+        """Ask Ray for an actor for each peer that lacks one, and record why any peer has to wait."""
         pending = {n: peer for n, peer in self._peers.items() if peer.status.state == "pending"}
         # No worker can train without the shards, so none may get ahead of them in Ray's queue.
         shards = {name for name in pending if name.startswith("shard-")}

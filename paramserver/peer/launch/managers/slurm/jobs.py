@@ -122,7 +122,7 @@ class BatchJobs:
         self._failure: NotReady | None = None
 
     def connect(self) -> list[SlurmNode]:
-        """Let Slurm validate a worker's job, and return the nodes of its partition."""
+        """Check that Slurm would accept a worker's job, and return the nodes of its partition."""
         worker = list(self._job.commands)[-1]
         try:
             _, estimate = call(["sbatch", "--test-only", *self._options(worker)], "#!/bin/sh\n")

@@ -41,7 +41,7 @@ class SlurmLauncher:
         self._starts = 0
 
     def connect(self) -> str:
-        """Check the request against the partition or the allocation."""
+        """Check that Slurm can run the peers, and return this machine's address as they see it."""
         if self._job.config.gpus not in (0, 1):
             raise UserError("--gpus (launch.gpus): Slurm assigns whole GPUs: use 0 or 1")
         if not self._directory.parent.is_dir():

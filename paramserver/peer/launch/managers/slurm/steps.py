@@ -1,4 +1,4 @@
-"""One job step per peer, inside an allocation that ``sbatch`` or ``salloc`` made."""
+"""Runs each peer as a Slurm job step, inside an allocation that ``sbatch`` or ``salloc`` made."""
 
 from __future__ import annotations
 
@@ -54,7 +54,10 @@ def parse_allocation(details: str) -> list[tuple[str, int, int, int]]:
 
 @dataclass(slots=True)
 class _Step:
-    """The latest ``srun`` of a peer. It asked for ``node``, and runs on ``host``."""
+    """The ``srun`` process that most recently started a peer as a Slurm job step.
+
+    ``node`` is the node that was requested for the step, and ``host`` is where it actually runs.
+    """
 
     process: subprocess.Popen[bytes]
     output: Path
@@ -117,7 +120,7 @@ class JobSteps:
         return self._nodes
 
     def start(self, name: str, bootstrap: BootstrapInfo, output: Path, guardian: Guardian) -> None:
-        """Start a peer's step on the node that has the fewest peers, among those with room."""
+        """Start a peer as a Slurm job step, on the node with the fewest peers that has room for it."""
         others = [step for other, step in self._steps.items() if other != name]
         used = Counter(one.host or one.node for one in others if one.process.returncode is None)
         gpu = bool(self._job.commands[name].gpus)
@@ -187,7 +190,7 @@ class JobSteps:
         return without_slurm_messages(output) if step.host is not None else output
 
     def close(self) -> None:
-        """Wait for every ``srun``, which the guardian has told to cancel its step."""
+        """Tell all peers to exit, and wait for their ``srun`` processes, killing any that hang."""
         for step in self._steps.values():
             step.close_lifeline()
         for step in self._steps.values():

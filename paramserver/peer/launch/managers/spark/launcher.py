@@ -33,7 +33,10 @@ QUEUED = PeerStatus("pending", "tasks are queued or starting")
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """The Spark job of one peer, with its `JavaFutureAction`, its report and its preferred executor."""
+    """The launcher's record of the Spark job that runs one peer.
+
+    It holds the job's `JavaFutureAction`, the latest report of its task, and its preferred executor.
+    """
 
     future: Any
     report: TaskReport
@@ -56,7 +59,7 @@ class SparkLauncher:
         self._exit_stack = contextlib.ExitStack()
 
     def connect(self) -> str:
-        """Find or create the application, and check its task slots."""
+        """Find or create the Spark application, and check that it has task slots for the peers."""
         job, config = self._job, self._job.config
         if config.memory is not None:
             raise UserError(

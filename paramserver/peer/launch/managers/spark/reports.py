@@ -38,7 +38,7 @@ def keep_alive(connection: socket.socket) -> None:
 
 
 def send(connection: socket.socket, *message: str | int) -> None:
-    """Send one line; raises `OSError`."""
+    """Send the arguments over ``connection`` as one line of JSON, or raise `OSError`."""
     connection.sendall(json.dumps(message).encode() + b"\n")
 
 

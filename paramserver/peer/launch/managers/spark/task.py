@@ -30,7 +30,10 @@ def encode_request(
 
 
 def run_partition(requests: Iterable[bytes]) -> list[bytes]:
-    """Run the peer that a partition's only element describes, on the GPU that Spark assigned."""
+    """Run a peer inside a Spark task, on any GPU that Spark has assigned to the task.
+
+    ``requests`` is the task's partition, whose only element describes the peer.
+    """
     from pyspark import TaskContext
 
     (request,) = requests
