@@ -51,7 +51,8 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource
     from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
-    from paramserver.checkpoint.storage.directory import Directory, open_storage
+    from paramserver.checkpoint.storage.directory import Directory, LocalDirectory, open_directory
+    from paramserver.checkpoint.storage.identity import find_storage, init_storage, open_storage
     from paramserver.checkpoint.storage.urls import SCHEMES, ObjectUrl, parse_location
     from paramserver.checkpoint.tables.calls import StorageCalls
     from paramserver.checkpoint.tables.checkpointer import MAX_ABANDONED

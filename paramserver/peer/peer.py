@@ -95,7 +95,7 @@ class Peer:
         clock: Returns monotonic seconds.
         open_page: Creates the status server; HTTP by default.
         storage: The cluster's durable storage, from
-            `paramserver.checkpoint.storage.directory.open_storage`.
+            `paramserver.checkpoint.storage.identity.open_storage`.
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.

@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import Consistency, new_identity
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.storage.directory import open_storage
+from paramserver.checkpoint.storage.identity import open_storage
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.rows import Ids, RowsSpec, SparseOptimizer

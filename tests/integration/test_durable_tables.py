@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import paramserver
-from paramserver.checkpoint.storage.directory import open_storage
+from paramserver.checkpoint.storage.identity import open_storage
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import StorageFailed
 from tests.harness.durable import GRADIENT, TIMEOUT, count_pushes, open_counter, shards

@@ -88,15 +88,23 @@ class Bucket:
             for page in self._store.list(prefix or None, chunk_size=1000):
                 yield from map(_info, page)
 
-    def read(self, key: str, etag: str | None = None) -> Iterator[memoryview]:
-        """Yield an object's content in pieces.
+    def read(
+        self, key: str, etag: str | None = None, span: tuple[int, int] | None = None
+    ) -> Iterator[memoryview]:
+        """Yield an object's content in pieces; with ``span``, what it has in that half-open range.
 
         Raises:
             FileNotFoundError: There is no such object, or it no longer has ``etag``.
         """
         gone = FileNotFoundError, self._obstore.exceptions.PreconditionError
         with self._errors(key), contextlib.suppress(*gone):
-            reply = self._store.get(key, options={"if_match": etag} if etag else {})
+            options = {"if_match": etag, "range": span}
+            try:
+                reply = self._store.get(key, options={k: v for k, v in options.items() if v})
+            except self._obstore.exceptions.GenericError:
+                if span and self._store.head(key)["size"] <= span[0]:
+                    return  # stores refuse a range that starts beyond the end
+                raise
             yield from (memoryview(piece) for piece in reply.stream(STREAM_BYTES))
             return
         raise FileNotFoundError(f"{self.url}/{key}")

@@ -3,19 +3,36 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import timedelta
 from pathlib import Path
+from typing import BinaryIO
 
-from paramserver.base import open_file
+from paramserver.base import content_hash, open_file
 from paramserver.checkpoint.storage.bucket import Bucket
-from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
-from paramserver.config import ClusterConfig, expand_path
-from paramserver.errors import ConfigurationError, ParamserverError, StorageFailed
+from paramserver.checkpoint.storage.urls import ObjectUrl
+from paramserver.errors import ParamserverError, StorageFailed
 
 Content = bytes | bytearray | memoryview
+OnProgress = Callable[[int], None]
+
+MARKER, MAX_MARKER_BYTES = "paramserver.storage", 256
+"""The file in the root of an initialized storage that holds its ID, and a bound on its size."""
+PART_BYTES, MAX_PARTS, TRANSFERS = 16 << 20, 9000, 4
+"""A multipart upload's size and number of parts, and how many of them are in memory at a time."""
+PART_TIMEOUT = timedelta(seconds=120)
+"""The time allowed for sending one part and receiving the reply.
+
+It is long because the client cannot observe progress within a request.
+"""
+
+
+def _ignore(size: int) -> None:
+    pass
 
 
 class Directory(ABC):
@@ -26,9 +43,13 @@ class Directory(ABC):
 
     Attributes:
         location: The path or URL, for messages.
+        identity: The ID of the initialized storage that contains this directory, or None.
+        prefix: This directory's key in `root`; empty for the root itself.
     """
 
     location: str
+    identity: str | None = None
+    prefix = ""
 
     @abstractmethod
     def write(self, key: str, *parts: Content) -> None:
@@ -39,8 +60,8 @@ class Directory(ABC):
         """Write a file unless it exists; return True if this call wrote it."""
 
     @abstractmethod
-    def read(self, key: str, limit: int) -> bytes | None:
-        """Return at most the first ``limit`` bytes of a file, or None if there is no such file."""
+    def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
+        """Return at most ``limit`` bytes of a file from ``offset`` on, or None if there is no file."""
 
     @abstractmethod
     def list(self, prefix: str) -> dict[str, int]:
@@ -49,6 +70,29 @@ class Directory(ABC):
     @abstractmethod
     def delete(self, keys: Sequence[str]) -> None:
         """Delete files; some may be gone already."""
+
+    def write_file(self, key: str, source: Path, on_progress: OnProgress = _ignore) -> None:
+        """Create or replace a file with the content of a local file.
+
+        Args:
+            key: The file to write.
+            source: A file that its owner never modifies in place, because it may be hard-linked.
+            on_progress: Receives the number of bytes that were transferred since its last call.
+
+        Raises:
+            FileNotFoundError: ``source`` does not exist.
+        """
+        self.write(key, content := source.read_bytes())
+        on_progress(len(content))
+
+    def sub(self, prefix: str) -> Directory:
+        """Return a view of the folder ``prefix``, which need not exist yet."""
+        return View(self, prefix)
+
+    @property
+    def root(self) -> Directory:
+        """The directory that `prefix` is relative to: the root of the storage, if this is in one."""
+        return self
 
     def check(self) -> None:
         """Check that files can be created and deleted. A full disk passes: it can still be read."""
@@ -60,30 +104,102 @@ class Directory(ABC):
             raise StorageFailed(f"cluster.storage: {error}") from None
 
 
-def open_storage(cluster: ClusterConfig) -> Directory | None:
-    """Return the cluster's own directory in ``cluster.storage``, or None if that is not set.
+class View(Directory):
+    """A folder of another directory, which may be the root of an initialized storage.
+
+    A file system that is not mounted looks like an empty folder, and accepts writes. The view of a
+    storage therefore checks the marker before it changes anything, and after each result from which a
+    caller could conclude that a file is absent. A dropped or swapped mount then raises `StorageFailed`
+    until the right one is back.
+
+    Args:
+        base: The directory that holds the files.
+        prefix: The folder's key in ``base``.
+        identity: The ID that the marker of ``base`` must have, or None if it is not a storage.
+    """
+
+    def __init__(self, base: Directory, prefix: str, identity: str | None = None) -> None:
+        self._base, self.prefix, self.identity = base, prefix, identity
+        self.location = _join(base.location, prefix)
+
+    def write(self, key: str, *parts: Content) -> None:
+        """See `Directory.write`."""
+        self._verify()
+        self._base.write(_join(self.prefix, key), *parts)
+
+    def write_file(self, key: str, source: Path, on_progress: OnProgress = _ignore) -> None:
+        """See `Directory.write_file`."""
+        self._verify()
+        self._base.write_file(_join(self.prefix, key), source, on_progress)
+
+    def create(self, key: str, content: bytes) -> bool:
+        """See `Directory.create`."""
+        self._verify()
+        created = self._base.create(_join(self.prefix, key), content)
+        self._verify()
+        return created
+
+    def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
+        """See `Directory.read`."""
+        if (content := self._base.read(_join(self.prefix, key), limit, offset)) is None:
+            self._verify()
+        return content
+
+    def list(self, prefix: str) -> dict[str, int]:
+        """See `Directory.list`."""
+        sizes = self._base.list(_join(self.prefix, prefix))
+        self._verify()
+        return {key.removeprefix(f"{self.prefix}/"): size for key, size in sizes.items()}
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """See `Directory.delete`."""
+        self._verify()
+        self._base.delete([_join(self.prefix, key) for key in keys])
+
+    def sub(self, prefix: str) -> Directory:
+        """See `Directory.sub`."""
+        return View(self._base, _join(self.prefix, prefix), self.identity)
+
+    @property
+    def root(self) -> Directory:
+        """See `Directory.root`."""
+        return View(self._base, "", self.identity)
+
+    def _verify(self) -> None:
+        if self.identity and self._base.read(MARKER, MAX_MARKER_BYTES) != marker(self.identity):
+            raise StorageFailed(
+                f"{self._base.location} is no longer storage {self.identity}: it is not mounted, "
+                f"another storage is mounted there, or its file {MARKER} is damaged"
+            )
+
+
+def marker(identity: str) -> bytes:
+    """Return the content of a storage's marker: the format's version, the ID and a checksum."""
+    line = f"paramserver-storage-1 {identity}".encode()
+    return line + f" {content_hash(line)}\n".encode()
+
+
+def _join(*keys: str) -> str:
+    return "/".join(filter(None, keys))
+
+
+def open_directory(location: Path) -> Directory:
+    """Return the directory at a path or an `ObjectUrl`, without accessing it.
 
     Raises:
-        ConfigurationError: The location is invalid.
         NotReady: It is in an object store, and obstore is not installed.
     """
-    if cluster.storage is None:
-        return None
-    try:
-        location = parse_location(cluster.storage)
-        if isinstance(location, ObjectUrl):
-            return BucketDirectory(location / cluster.name)
-        if "://" in cluster.storage:
-            raise ValueError(
-                f"{cluster.storage} is neither a folder nor a URL like s3://BUCKET/KEY"
-            )
-        return LocalDirectory(expand_path(location).absolute() / cluster.name)
-    except ValueError as error:
-        raise ConfigurationError(f"cluster.storage: {error}") from None
+    if isinstance(location, ObjectUrl):
+        return BucketDirectory(location)
+    return LocalDirectory(location)
 
 
 class LocalDirectory(Directory):
-    """A folder of a file system that supports hard links, such as NFS. It is created on demand."""
+    """A folder of a file system that supports hard links, such as NFS.
+
+    It never creates ``root``, which may be on a file system that is not mounted. While ``root`` is
+    missing, every method raises `StorageFailed`.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -91,24 +207,40 @@ class LocalDirectory(Directory):
 
     def write(self, key: str, *parts: Content) -> None:
         """See `Directory.write`."""
-        with self._staged(key, parts) as (staged, path):
+        with self._staged(key, lambda new: _write_synced(new, parts)) as (staged, path):
+            staged.replace(path)
+
+    def write_file(self, key: str, source: Path, on_progress: OnProgress = _ignore) -> None:
+        """See `Directory.write_file`."""
+
+        def link_or_copy(new: Path) -> None:
+            try:
+                os.link(source.resolve(), new)
+            except OSError:  # another file system
+                _write_synced(new, _pieces(file, PART_BYTES, on_progress))
+            else:
+                os.fsync(file.fileno())
+                on_progress(new.stat().st_size)
+
+        with source.open("rb") as file, self._staged(key, link_or_copy) as (staged, path):
             staged.replace(path)
 
     def create(self, key: str, content: bytes) -> bool:
         """See `Directory.create`."""
-        with self._staged(key, [content]) as (staged, path):
+        with self._staged(key, lambda new: _write_synced(new, [content])) as (staged, path):
             try:
                 os.link(staged, path)
             except FileExistsError:
                 return staged.samefile(path)  # NFS may have repeated the request
         return True
 
-    def read(self, key: str, limit: int) -> bytes | None:
+    def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
         """See `Directory.read`."""
         path = self._root / key
         with self._errors("read", key), contextlib.suppress(FileNotFoundError):
             size = path.stat().st_size
             with open_file(path) as file:
+                file.seek(offset)
                 return file.read(min(limit, size))
         return None
 
@@ -125,27 +257,35 @@ class LocalDirectory(Directory):
 
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`. Folders that become empty are removed too."""
-        for key in keys:
-            with self._errors("delete", key):
+        with self._errors("delete", keys[0] if keys else ""):
+            for key in keys:
                 (self._root / key).unlink(missing_ok=True)
         for folder in sorted({up for key in keys for up in Path(key).parents[:-1]}, reverse=True):
             with contextlib.suppress(OSError):
                 (self._root / folder).rmdir()
 
     @contextlib.contextmanager
-    def _staged(self, key: str, parts: Sequence[Content]) -> Iterator[tuple[Path, Path]]:
-        """Write ``parts`` to a synced temporary file; yield its path and the final path of ``key``.
+    def _staged(self, key: str, write: Callable[[Path], None]) -> Iterator[tuple[Path, Path]]:
+        """Let ``write`` make a synced temporary file; yield its path and the final path of ``key``.
 
         The caller renames or links the file to the final path. The temporary file is deleted afterward.
         """
         path = self._root / key
         staged = path.with_name(f"{path.name}.{secrets.token_hex(8)}.part")
+
+        def stage() -> None:
+            for folder in [self._root / up for up in reversed(Path(key).parents[:-1])]:
+                if not folder.is_dir():
+                    folder.mkdir(exist_ok=True)
+                    _sync_folder(folder.parent)
+            write(staged)
+
         with self._errors("write", key):
             try:
                 try:
-                    _write_synced(staged, parts)
+                    stage()
                 except FileNotFoundError:  # `delete` removed the folder while it was empty
-                    _write_synced(staged, parts)
+                    stage()
                 yield staged, path
                 _sync_folder(path.parent)
             finally:
@@ -156,20 +296,24 @@ class LocalDirectory(Directory):
     def _errors(self, verb: str, key: str) -> Iterator[None]:
         try:
             yield
+            self._root.stat()  # without the root, a missing file says nothing
         except OSError as error:
             raise StorageFailed(
                 f"cannot {verb} {self._root / key}: {error.strerror or error}"
             ) from None
 
 
-def _write_synced(path: Path, parts: Sequence[Content]) -> None:
-    for folder in reversed([parent for parent in path.parents if not parent.is_dir()]):
-        folder.mkdir(exist_ok=True)
-        _sync_folder(folder.parent)
+def _write_synced(path: Path, parts: Iterable[Content]) -> None:
     with path.open("xb") as file:
         file.writelines(parts)
         file.flush()
         os.fsync(file.fileno())
+
+
+def _pieces(file: BinaryIO, size: int, on_progress: OnProgress) -> Iterator[bytes]:
+    while piece := file.read(size):
+        on_progress(len(piece))
+        yield piece
 
 
 def _sync_folder(path: Path) -> None:
@@ -193,13 +337,28 @@ class BucketDirectory(Directory):
 
     def __init__(self, url: ObjectUrl) -> None:
         self._bucket = Bucket(url.bucket)
-        self._prefix = f"{url.key}/"
+        self._prefix = f"{url.key}/" if url.key else ""
         self.location = str(url)
+
+    @functools.cached_property
+    def _uploads(self) -> Bucket:
+        """A client that waits long enough for a large request on a slow uplink."""
+        return Bucket(self._bucket.url, retries=2, idle_timeout=PART_TIMEOUT)
 
     @_bucket_errors()
     def write(self, key: str, *parts: Content) -> None:
         """See `Directory.write`."""
-        self._bucket.write(self._prefix + key, b"".join(parts))
+        self._uploads.write(self._prefix + key, b"".join(parts))
+
+    @_bucket_errors()
+    def write_file(self, key: str, source: Path, on_progress: OnProgress = _ignore) -> None:
+        """See `Directory.write_file`."""
+        if (size := source.stat().st_size) <= PART_BYTES:
+            return super().write_file(key, source, on_progress)
+        step = max(PART_BYTES, size // MAX_PARTS)
+        with source.open("rb") as file:
+            pieces = _pieces(file, step, on_progress)
+            return self._uploads.write_stream(self._prefix + key, pieces, step, TRANSFERS)
 
     @_bucket_errors()
     def create(self, key: str, content: bytes) -> bool:
@@ -207,11 +366,12 @@ class BucketDirectory(Directory):
         return self._bucket.write_if(self._prefix + key, content, None)
 
     @_bucket_errors()
-    def read(self, key: str, limit: int) -> bytes | None:
+    def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
         """See `Directory.read`."""
         pieces, size = [], 0
+        span = (offset, offset + max(limit, 1)) if offset else None
         try:
-            for piece in self._bucket.read(self._prefix + key):
+            for piece in self._bucket.read(self._prefix + key, span=span):
                 pieces.append(piece[: limit - size])
                 if (size := size + len(piece)) >= limit:
                     break

@@ -85,13 +85,15 @@ class MemoryDirectory(Directory):
         self.on_create(key, content)
         return True
 
-    def read(self, key: str, limit: int) -> bytes | None:
+    def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
         """See `Directory.read`."""
-        return self.files[key][:limit] if key in self.files else None
+        return self.files[key][offset : offset + limit] if key in self.files else None
 
     def list(self, prefix: str) -> dict[str, int]:
         """See `Directory.list`."""
-        return {k: len(v) for k, v in self.files.items() if k.startswith(f"{prefix}/")}
+        return {
+            k: len(v) for k, v in self.files.items() if not prefix or k.startswith(f"{prefix}/")
+        }
 
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`."""

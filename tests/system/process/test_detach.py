@@ -24,7 +24,8 @@ from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.checkpoint.runs.files import attempt_and_step
-from paramserver.checkpoint.storage.directory import LocalDirectory, open_storage
+from paramserver.checkpoint.storage.directory import LocalDirectory
+from paramserver.checkpoint.storage.identity import open_storage
 from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
 from paramserver.training.detached.client import connect_stored_runs

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.checkpoint.storage.directory import Content, LocalDirectory
+from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import InvalidDocument, LockLost, StorageFailed, UserError
 from paramserver.peer.driver_process import DriverJob
@@ -70,6 +71,7 @@ def checkpoints(writer: RunWriter) -> list[str]:
 
 def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
     """Replace a driver before one call of its second sync; return False if it has no such call."""
+    (root / "storage").mkdir(parents=True)
     storage, stored = Freezing(root / "storage"), StoredRun(LocalDirectory(root / "storage"), "run")
     stored.submit(SUBMISSION, None, 0.0)
     old = take_over(StoredRun(storage, "run"), root / "old")
@@ -105,7 +107,7 @@ def test_a_driver_frozen_at_any_point_cannot_harm_its_successor(
 
 
 def test_only_one_peer_gets_a_tenure_and_old_parts_are_deleted(tmp_path: Path) -> None:
-    storage = LocalDirectory(tmp_path / "storage")
+    storage = LocalDirectory(tmp_path).sub("storage")
     stored = StoredRun(storage, "run")
     stored.submit(SUBMISSION, None, 0.0)
     writer = take_over(stored, tmp_path / "driver")
@@ -118,7 +120,7 @@ def test_only_one_peer_gets_a_tenure_and_old_parts_are_deleted(tmp_path: Path) -
 
 
 def test_submitting_is_idempotent_and_a_late_release_changes_nothing(tmp_path: Path) -> None:
-    storage = LocalDirectory(tmp_path / "storage")
+    storage = LocalDirectory(tmp_path).sub("storage")
     stored = StoredRun(storage, "run.part")
     state = stored.submit(SUBMISSION, ("submitter", 1), 0.0)
     assert stored.submit(SUBMISSION, ("submitter", 1), 1.0) == state
@@ -145,7 +147,7 @@ def test_another_submitter_of_the_same_inputs_is_refused(
 
 
 def test_a_deleted_run_leaves_one_tenure_that_fences_its_drivers(tmp_path: Path) -> None:
-    storage = LocalDirectory(tmp_path / "storage")
+    storage = LocalDirectory(tmp_path).sub("storage")
     other = StoredRun(storage, "run-2").submit(SUBMISSION, None, 0.0)
     before, stored = storage.list(""), StoredRun(storage, "run")
     stored.write_part(SUBMISSION, b"submission")
@@ -241,11 +243,11 @@ def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:
 
 
 def test_a_driver_outlasts_a_storage_that_is_not_mounted(tmp_path: Path) -> None:
-    stored = StoredRun(LocalDirectory(mounted := tmp_path / "storage"), "run")
+    stored = StoredRun(init_storage(mounted := tmp_path / "storage")[0], "run")
     stored.submit(SUBMISSION, None, 0.0)
     writer = take_over(stored, tmp_path / "driver")
     away = mounted.rename(tmp_path / "away")
-    with pytest.raises(StorageFailed, match="has lost the files"):
+    with pytest.raises(StorageFailed, match="storage"):
         writer.sync({"steps": 1})
     assert not mounted.exists()
     away.rename(mounted)

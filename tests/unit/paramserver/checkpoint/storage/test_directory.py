@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import errno
+import os
+from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from paramserver.checkpoint.storage.directory import LocalDirectory, open_storage
+from paramserver.checkpoint.storage.directory import Directory, LocalDirectory
+from paramserver.checkpoint.storage.identity import open_storage
 from paramserver.config.sections import ClusterConfig
-from paramserver.errors import ConfigurationError, NotReady
+from paramserver.errors import ConfigurationError, NotReady, StorageFailed
 
 
 def test_files_are_written_listed_and_deleted(tmp_path: Path) -> None:
-    storage = open_storage(ClusterConfig(name="team", storage=str(tmp_path / "new")))
-    assert storage is not None
+    check_directory(LocalDirectory(tmp_path).sub("team"), tmp_path)
+    assert [*tmp_path.rglob("*")] == []
+
+
+def check_directory(storage: Directory, scratch: Path) -> None:
     storage.check()
     assert storage.list("") == {}
     assert storage.read("a/b/one", 10) is None
@@ -23,8 +31,48 @@ def test_files_are_written_listed_and_deleted(tmp_path: Path) -> None:
     assert storage.read("a/two", 1 << 60) == b"first"
     assert storage.read("a/b/one", 3) == b"123"
     assert storage.list("a") == {"a/b/one": 5, "a/two": 5}
+    ranges = [storage.read("a/b/one", 2, offset) for offset in (1, 4, 5, 9)]
+    assert ranges == [b"23", b"5", b"", b""]
+    assert storage.read("a/absent", 2, 1) is None
+    inner = storage.sub("a").sub("b")
+    assert (inner.location, inner.list("")) == (f"{storage.location}/a/b", {"one": 5})
+    (source := scratch / "source").write_bytes(b"a file")
+    progress: list[int] = []
+    inner.write_file("one", source, progress.append)
+    source.unlink()
+    assert (storage.read("a/b/one", 10), sum(progress)) == (b"a file", 6)
     storage.delete(["a/b/one", "a/two", "a/absent"])
-    assert [*tmp_path.rglob("*")] == [tmp_path / "new", tmp_path / "new/team"]
+    assert storage.list("") == {}
+
+
+def test_a_file_on_another_file_system_is_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.EXDEV, "cross-device link")))
+    (source := tmp_path / "source").write_bytes(b"a file")
+    progress: list[int] = []
+    LocalDirectory(tmp_path).write_file("a/copy", source, progress.append)
+    assert ((tmp_path / "a/copy").read_bytes(), sum(progress)) == (b"a file", 6)
+
+
+OPERATIONS: list[Callable[[Directory], object]] = [
+    lambda storage: storage.write("a/new", b"1"),
+    lambda storage: storage.write_file("a/new", Path(__file__)),
+    lambda storage: storage.create("new", b"1"),
+    lambda storage: storage.read("a/old", 1),
+    lambda storage: storage.list(""),
+    lambda storage: storage.list("a"),
+    lambda storage: storage.delete(["a/old"]),
+]
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_a_missing_root_is_never_created(
+    tmp_path: Path, operation: Callable[[Directory], object]
+) -> None:
+    with pytest.raises(StorageFailed, match="root"):
+        operation(LocalDirectory(tmp_path / "root"))
+    assert [*tmp_path.iterdir()] == []
 
 
 def test_unusable_storage_is_named(tmp_path: Path) -> None:
