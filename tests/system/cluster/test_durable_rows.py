@@ -68,15 +68,18 @@ async def test_a_sparse_table_continues_exactly_on_another_number_of_shards(
         table = await create(client, "t", microbatches=1 if steps else None)
         await push(table, 0, 12, steps=steps)
         await table.checkpoint()
-        saved = await table.pull(IDS)
-        await push(table, 12, 16, steps=steps)
-        expected = await table.pull(IDS)
+        versions = {12: await table.pull(IDS)}
+        for number in range(12, 16):
+            await push(table, number, number + 1, steps=steps)
+            versions[number + 1] = expected = await table.pull(IDS)
         await until(lambda: not any(s.rows and s.rows.snapshots for s in cluster.slices()))
-    assert 50 < np.count_nonzero(saved[:, 0]) < 550
+    assert 50 < np.count_nonzero(versions[12][:, 0]) < 550
     async with durable(tmp_path, 2) as (cluster, client):
         table = await client.open_sparse_table("t")
-        assert np.array_equal(await table.pull(IDS), saved)
-        await push(table, 12, 16, steps=steps)
+        # A periodic checkpoint may have followed the requested one.
+        restored = await table.pull(IDS)
+        (done,) = (number for number, rows in versions.items() if np.array_equal(rows, restored))
+        await push(table, done, 16, steps=steps)
         assert np.array_equal(await table.pull(IDS), expected)
         await asyncio.gather(*(shard.save_tables() for shard in cluster.shards))  # as in a shutdown
     async with durable(tmp_path, 1) as (_, client):
