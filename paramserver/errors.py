@@ -130,7 +130,7 @@ class AuthenticationFailed(NotReady):
 
 
 class StorageFailed(NotReady):
-    """``cluster.storage`` is full or unreachable. The checkpoints that it already holds are intact."""
+    """``cluster.storage`` is full, unreachable or not mounted. The checkpoints in it are intact."""
 
 
 class OutOfMemory(NotReady):

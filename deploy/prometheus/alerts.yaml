@@ -27,6 +27,14 @@ groups:
           summary: A table cannot be restored from its checkpoint.
           description: "`paramserver status` shows the error."
 
+      - alert: ParamserverStorageUnavailable
+        expr: max by (job, peer) (paramserver_health_problems{kind="storage_unavailable"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Shard {{ $labels.peer }} cannot use its storage.
+          description: "It can neither write nor load checkpoints. `paramserver status` shows the error."
+
       - alert: ParamserverNoLeader
         expr: max by (job) (paramserver_health_problems{kind="no_leader"}) > 0
         for: 1m

@@ -64,6 +64,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="checkpoint_failed", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="storage_unavailable", peer="b"}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="shard_full", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
@@ -77,6 +79,14 @@ tests:
             exp_annotations:
               summary: "The link of shard b holds training back."
               description: "Restart it with a `cluster.placement_group` of its own."
+      - { eval_time: 20m, alertname: ParamserverStorageUnavailable }
+      - eval_time: 21m
+        alertname: ParamserverStorageUnavailable
+        exp_alerts:
+          - exp_labels: { job: lab, peer: b, severity: critical }
+            exp_annotations:
+              summary: "Shard b cannot use its storage."
+              description: "It can neither write nor load checkpoints. `paramserver status` shows the error."
       - { eval_time: 20m, alertname: ParamserverShardFull }
       - eval_time: 21m
         alertname: ParamserverShardFull

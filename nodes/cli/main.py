@@ -22,6 +22,9 @@ CONFIG = {
     "show": Command("nodes.cli.config:show", "Print every key with its value and source."),
     "get": Command("paramserver.cli.operate:get_config", "Print an active run's configuration."),
 }
+STORAGE = {
+    "init": Command("paramserver.cli.storage:init", "Initialize a new storage, once."),
+}
 COMMANDS: dict[str, dict[str, Command | Group]] = {
     "Train": {
         "train": Command("nodes.cli.train:train", "Train a model, or resume a run."),
@@ -56,6 +59,7 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
             "paramserver.cli.status:status", "Show the cluster's health, peers and runs."
         ),
         "tables": Command("paramserver.cli.tables:tables", "List or drop parameter tables."),
+        "storage": Group("Manage the storage of checkpoints.", {"Commands": STORAGE}),
         "drain": Command("paramserver.cli.drain:drain", "Empty a peer, so that it can be stopped."),
     },
     "Diagnose": {

@@ -79,7 +79,7 @@ def run_in_foreground(
             open_optimizer_device, config.device.select, config.device.target_cpu
         ),
         # A launcher's cluster ends with its run, and must not take over a standing cluster's state.
-        storage=open_storage(config.cluster) if info is None else None,
+        storage=open_storage(config.cluster) if shard and info is None else None,
     )
     # A token that `paramserver status --token` can print stays out of the log.
     token = None if secret or config.status.token_file else peer.status_token

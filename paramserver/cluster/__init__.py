@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         RESTORE_PENDING,
         absent_chains,
         restore_tables,
+        storage_conflicts,
         storage_shards,
         tables_to_restore,
         with_checkpoints,

@@ -70,7 +70,8 @@ async def register(info: MemberInfo, members: Members) -> None:
         ConfigurationError: This shard has a storage and another has none, or the other way around.
     """
     for other in await members.read() if "shard" in info.roles else ():
-        if "shard" in other.roles and other.name != info.name and other.storage != info.storage:
+        differs = bool(other.storage) != bool(info.storage)
+        if "shard" in other.roles and other.name != info.name and differs:
             raise ConfigurationError(
                 f"cluster.storage is set on {info.name if info.storage else other.name}, but not on "
                 f"{other.name if info.storage else info.name}: set it on all shards or on none"

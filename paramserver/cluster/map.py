@@ -147,6 +147,7 @@ class TableStorage(FrozenModel):
     """Where a durable table is checkpointed; see `paramserver.checkpoint.tables.log`.
 
     Attributes:
+        identity: The ID of the storage. A shard with another neither writes nor loads the table.
         folder: The table's folder in ``cluster.storage``. It stays the same across restores.
         segment: The current segment of the table's checkpoint log. Each restore begins a later one.
         checkpointed: The Unix time up to which the storage has all acknowledged pushes. Before the
@@ -154,6 +155,7 @@ class TableStorage(FrozenModel):
         restoring: Until all slices are known to be loaded, the name of the manifest to restore.
     """
 
+    identity: str
     folder: Annotated[str, Field(pattern=FOLDER_PATTERN)]
     segment: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     checkpointed: float
@@ -290,7 +292,7 @@ class ClusterMap(FrozenModel):
         tables: The tables by name.
         runs: The active runs by name, the oldest first.
         queue: The runs that wait to start, in order; see `paramserver.cluster.leader.admission`.
-        restored: True once all tables in ``cluster.storage`` are in the map; False without storage.
+        restored: The ID of ``cluster.storage`` once all its tables are in the map; otherwise None.
     """
 
     revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
@@ -298,7 +300,7 @@ class ClusterMap(FrozenModel):
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     runs: dict[str, RunEntry] = Field(default_factory=dict)
     queue: tuple[QueuedRun, ...] = ()
-    restored: bool = False
+    restored: str | None = None
 
     @model_validator(mode="after")
     def _check(self) -> ClusterMap:

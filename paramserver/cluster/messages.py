@@ -72,6 +72,7 @@ ProblemKind = Literal[
     "invalid_document",
     "no_leader",
     "unavailable",
+    "storage_unavailable",
     "restore_failed",
     "table_stopped",
     "shard_full",

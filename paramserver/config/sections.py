@@ -242,7 +242,8 @@ class ClusterConfig(Section):
             `train` copies its prepared data there, and workers then fetch it from there instead of
             from the driver. A worker's own setting overrides the run's.
         storage: A folder that all shards share, or an object store URL such as ``s3://bucket/prefix``,
-            for the cluster's durable state. The cluster writes under ``STORAGE/NAME``. Set it on
+            for the cluster's durable state. Initialize it once with ``paramserver storage init``.
+            The cluster writes under ``STORAGE/NAME``. Set it on
             every shard of a standing cluster, or on none; peers that ``train`` starts ignore it.
         checkpoint_interval: With ``storage``, how often a table that has changed is checkpointed.
         restore_delay: With ``storage``, how long a cluster that has fewer shards than a table had

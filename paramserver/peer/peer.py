@@ -423,7 +423,7 @@ class Peer:
             task=scope.task,
             run=scope.run,
             memory=self._shard_memory if self._shard is not None else None,
-            storage=self._durable is not None,
+            storage=self.storage.identity if self.storage and self._durable else None,
             placement_group=self.config.cluster.placement_group,
         )
         await register(info, members)

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from paramserver import Client, Optimizer
+from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.client.table import TableClient
 from tests.harness.process import Running
 
@@ -41,6 +42,7 @@ def shards(
     directory: Path, storage: str, count: int, *settings: str, zookeeper: str | None = None
 ) -> Iterator[Shards]:
     """Start ``count`` shards with generated names; ``settings`` are further ``KEY=VALUE`` pairs."""
+    init_storage(storage)
     keys = (
         f"cluster.storage={storage}",
         "device.select=numpy",

@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import Consistency, new_identity
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.storage.identity import open_storage
+from paramserver.checkpoint.storage.identity import init_storage, open_storage
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.rows import Ids, RowsSpec, SparseOptimizer
@@ -202,6 +202,8 @@ async def row_cluster(
 ) -> AsyncIterator[RowCluster]:
     """Run a cluster; ``on_step`` is called before each gradient, and ``settings`` are its keys."""
     config = PeerConfig(cluster=ClusterConfig(**{"timeout": 10.0, "replicas": 1, **settings}))
+    if config.cluster.storage is not None:
+        init_storage(config.cluster.storage)
     host = Peer(config, new_identity("host"), SECRET)
     tasks: dict[Peer, asyncio.Task[None]] = {}
 

@@ -115,11 +115,12 @@ class View(Directory):
     Args:
         base: The directory that holds the files.
         prefix: The folder's key in ``base``.
-        identity: The ID that the marker of ``base`` must have, or None if it is not a storage.
+        identity: The ID that the marker of ``base`` must have, or None to check nothing.
     """
 
     def __init__(self, base: Directory, prefix: str, identity: str | None = None) -> None:
-        self._base, self.prefix, self.identity = base, prefix, identity
+        self._base, self.prefix, self._expected = base, prefix, identity
+        self.identity = identity or base.identity
         self.location = _join(base.location, prefix)
 
     def write(self, key: str, *parts: Content) -> None:
@@ -158,15 +159,15 @@ class View(Directory):
 
     def sub(self, prefix: str) -> Directory:
         """See `Directory.sub`."""
-        return View(self._base, _join(self.prefix, prefix), self.identity)
+        return View(self._base, _join(self.prefix, prefix), self._expected)
 
     @property
     def root(self) -> Directory:
         """See `Directory.root`."""
-        return View(self._base, "", self.identity)
+        return View(self._base, "", self._expected)
 
     def _verify(self) -> None:
-        if self.identity and self._base.read(MARKER, MAX_MARKER_BYTES) != marker(self.identity):
+        if self._expected and self._base.read(MARKER, MAX_MARKER_BYTES) != marker(self._expected):
             raise StorageFailed(
                 f"{self._base.location} is no longer storage {self.identity}: it is not mounted, "
                 f"another storage is mounted there, or its file {MARKER} is damaged"

@@ -46,7 +46,7 @@ def init_storage(location: str | Path) -> tuple[Directory, bool]:
                 f"cannot create {path}: {error.strerror}: is its file system mounted?"
             ) from None
     base = open_directory(path)
-    created = base.create(MARKER, marker(secrets.token_hex(8)))
+    created = _identify(base) is None and base.create(MARKER, marker(secrets.token_hex(8)))
     if (storage := _identify(base)) is None:
         raise StorageFailed(f"{path}/{MARKER} is damaged: put back a copy, or delete it and retry")
     return storage, created

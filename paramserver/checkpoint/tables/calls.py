@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.log import TableLog
+from paramserver.cluster import TableStorage
 from paramserver.errors import OutOfMemory, StorageFailed
 
 T = TypeVar("T")
@@ -39,9 +40,19 @@ class StorageCalls:
         self._threads = ThreadPoolExecutor(THREADS, "storage", _lower_priority)
         self._slots = asyncio.Semaphore(THREADS)
 
-    def log(self, folder: str) -> TableLog:
-        """Return the log of the table in ``folder``."""
-        return TableLog(self.storage, folder)
+    def log(self, stored: TableStorage) -> TableLog:
+        """Return the log of a table's checkpoints.
+
+        Raises:
+            StorageFailed: The table belongs to another storage than this shard's.
+        """
+        if stored.identity != self.storage.identity:
+            raise StorageFailed(
+                f"the table is in storage {stored.identity}, but {self.storage.root.location} is "
+                f"storage {self.storage.identity}: cluster.storage must be the same folder or "
+                "bucket on all shards"
+            )
+        return TableLog(self.storage, stored.folder)
 
     async def run(self, call: Callable[..., T], *arguments: object) -> T:
         """Return the result of a blocking call.

@@ -260,7 +260,7 @@ class _Checkpoint:
         """
         entry, primaries, run = self._entry, self._primaries, self._calls.run
         assert entry.storage is not None
-        stored = self._calls.log(entry.storage.folder)
+        stored = self._calls.log(entry.storage)
         position, newest, previous = await run(stored.open, entry.storage.segment)
         is_same_segment = newest is not None and newest.segment == position.segment
         if is_same_segment and previous is not None and previous.attempt != entry.attempt:

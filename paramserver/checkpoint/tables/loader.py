@@ -20,7 +20,7 @@ from paramserver.checkpoint.messages import (
     SliceFile,
 )
 from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
-from paramserver.checkpoint.tables.log import SliceFiles, list_tables
+from paramserver.checkpoint.tables.log import SliceFiles, TableLog, list_tables
 from paramserver.checkpoint.tables.runs import RunSlices
 from paramserver.checkpoint.tables.transfer import restore_slice
 from paramserver.cluster import MapView, TableStorage
@@ -94,7 +94,7 @@ class SliceLoader:
         self._loading.remove(table)
 
     async def _load(self, table: ShardTable, stored: TableStorage) -> None:
-        table_log = self.calls.log(stored.folder)
+        table_log = self.calls.log(stored)
         _, position, manifest = await self.calls.run(table_log.open, stored.segment)
         # Other shards may have loaded a manifest that has been deleted since.
         if position is None or manifest is None or str(position) < (stored.restoring or ""):
@@ -210,7 +210,7 @@ class SliceLoader:
 
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:
-        await self.calls.run(self.calls.log(request.message.folder).drop)
+        await self.calls.run(TableLog(self.calls.storage, request.message.folder).drop)
         return Response(Acknowledged())
 
 

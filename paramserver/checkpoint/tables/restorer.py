@@ -32,8 +32,10 @@ from paramserver.cluster import (
     Leader,
     MapView,
     Member,
+    MemberInfo,
     absent_chains,
     restore_tables,
+    storage_conflicts,
     storage_shards,
     tables_to_restore,
     with_checkpoints,
@@ -99,6 +101,12 @@ class Restorer:
             return
         if not shards:
             raise NotReady(f"cannot drop table {name!r}: no shard has cluster.storage")
+        shards = [one for one in shards if view.present[one.name].storage == entry.storage.identity]
+        if not shards:  # otherwise a storage that is gone for good would block the cluster forever
+            log.warning(
+                "table %s leaves its checkpoints in storage %s", name, entry.storage.identity
+            )
+            return
         self._turn += 1
         await self.pool.request(
             shards[self._turn % len(shards)].address,
@@ -125,28 +133,30 @@ class Restorer:
                     lambda: self.leader.leads and bool(self._shards()), POLL_INTERVAL
                 )
 
-    def _shards(self) -> dict[PeerId, str]:
+    def _shards(self) -> dict[PeerId, MemberInfo]:
         members = self.coordinator.members.current.values()
-        return {m.id: m.address for m in members if m.storage and not m.leaving}
+        return {m.id: m for m in members if m.storage and not m.leaving}
 
     async def _restore(self) -> None:
         before = self.view.map
         lost = await self._lost_tables(before)
-        if (before.restored and not lost) or not (shards := self._shards()):
-            self._waiting, self._said = None, []
+        shards = sorted(self._shards().values(), key=lambda shard: shard.address)
+        conflicts = storage_conflicts(before, shards)
+        if conflicts or not shards or (before.restored == shards[0].storage and not lost):
+            self._waiting = None
+            self._say(conflicts)
             return
         self._turn += 1
+        shard = shards[self._turn % len(shards)]
+        identity = shard.storage or ""
         stored = await self.pool.request(
-            sorted(shards.values())[self._turn % len(shards)],
-            ListStoredTables(),
-            timeout=self.config.recovery_timeout,
+            shard.address, ListStoredTables(), timeout=self.config.recovery_timeout
         )
-        tables = tables_to_restore(before, stored.tables, lost)
-        problems = [f"cannot restore a table: {error}" for error in stored.errors]
+        tables, ambiguous = tables_to_restore(before, stored.tables, lost)
+        problems = [f"cannot restore a table: {error}" for error in (*stored.errors, *ambiguous)]
         for name in sorted(lost - tables.keys()) if not problems else ():
             log.warning(
-                "table %s has lost all replicas of a slice, and no checkpoint of it was found: if "
-                "cluster.storage is not mounted, mount it and restart the cluster",
+                "table %s has lost all replicas of a slice, and has no checkpoint: drop it",
                 name,
             )
             self._unsaved.add((name, before.tables[name].attempt))
@@ -154,7 +164,7 @@ class Restorer:
         if self._awaits_shards(tables):
             return
         await self.leader.update_map(
-            lambda view: restore_tables(view, before, tables, complete=not problems)
+            lambda view: restore_tables(view, before, tables, identity, complete=not problems)
         )
         self._waiting = None
         for name, table in tables.items():

@@ -22,6 +22,9 @@ from paramserver.shard import Applier, SliceStore
 
 log = logging.getLogger(__name__)
 
+PROBE_INTERVAL = 5.0
+"""Seconds between a shard's checks that its storage is reachable and still mounted."""
+
 
 class DurableTables:
     """Checkpoints and restores one shard's slices. `run` must be running.
@@ -49,6 +52,7 @@ class DurableTables:
         config: ClusterConfig,
     ) -> None:
         self._me = me
+        self._outage: list[Problem] = []
         self._pool = pool
         self._view = view
         self._store = store
@@ -73,7 +77,7 @@ class DurableTables:
         return self._writer.handlers | self._loader.handlers | self._checkpointer.handlers
 
     def problems(self) -> list[Problem]:
-        """Return the checkpoints and the restores that are failing on this shard."""
+        """Return this shard's storage outage, if any, and its failing checkpoints and restores."""
         restores = [
             Problem(
                 kind="restore_failed",
@@ -83,7 +87,7 @@ class DurableTables:
             for name, table in self._store.tables.items()
             if table.restore_error is not None
         ]
-        return [*restores, *self._checkpointer.problems()]
+        return [*self._outage, *restores, *self._checkpointer.problems()]
 
     async def run(self) -> None:
         """Run the background tasks that take, write and load checkpoints, until canceled."""
@@ -91,8 +95,26 @@ class DurableTables:
             async with asyncio.TaskGroup() as group:
                 for part in (self._writer, self._loader, self._checkpointer):
                     group.create_task(part.run())
+                group.create_task(self._probe())
         finally:
             self._calls.close()
+
+    async def _probe(self) -> None:
+        """Notice an outage of the storage before the next checkpoint needs it, until canceled."""
+        name = self._me.name
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL)
+            try:
+                # There is no such file, so the read also checks the storage's marker.
+                await self._calls.run(self._calls.storage.read, ".probe", 1)
+            except ParamserverError as error:
+                # A store's error may include the request's duration. Keeping the first one spares the
+                # log and the coordinator a new report for every probe.
+                text = f"shard {name} cannot use cluster.storage, because {error}"
+                problem = Problem(kind="storage_unavailable", message=text, peers=[name])
+                self._outage = self._outage or [problem]
+            else:
+                self._outage = []
 
     def begin_shutdown(self) -> None:
         """Record that this peer is about to exit. From now on, paused tables stay paused on it."""

@@ -174,7 +174,7 @@ class SliceWriter:
             await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
             self._pause(name, table.attempt, message.leaving, 0)
         work = PinWork(table, slices, self.applier.published.notify)
-        await self._begin(message.checkpoint, work, self.calls.log(stored.folder))
+        await self._begin(message.checkpoint, work, self.calls.log(stored))
         await self._confirm(request, work)
         return Response(PinSlicesReply(work.first))
 

@@ -62,7 +62,7 @@ class MemberInfo:
         run: The only run that a worker computes for, if it is pinned to one.
         declined: The (name, attempt) of the active runs that a worker failed at or was banned from.
         memory: The bytes that a shard offers for slices; None for no limit.
-        storage: True for a shard with ``cluster.storage``.
+        storage: The ID of a shard's ``cluster.storage``, if it has one.
         placement_group: A shard's ``cluster.placement_group``.
     """
 
@@ -78,7 +78,7 @@ class MemberInfo:
     run: str | None = None
     declined: tuple[tuple[str, int], ...] = ()
     memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
-    storage: bool = False
+    storage: Annotated[str, Field(max_length=64)] | None = None
     placement_group: Annotated[str, Field(max_length=64)] | None = None
 
     def __post_init__(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 
 from paramserver.base import PeerId
+from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.leader.admission import place_table
 from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import ClusterMap, Member, TableStorage
@@ -15,8 +16,8 @@ from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady
 
 RESTORE_PENDING = (
-    "the cluster has not restored its tables from cluster.storage yet: retry shortly, or see the "
-    "leader's log for what it waits for"
+    "the cluster has not restored its tables from cluster.storage yet: retry shortly, or see "
+    "`paramserver status` and the leader's log for what it waits for"
 )
 
 
@@ -25,21 +26,47 @@ def storage_shards(view: LeaderView) -> list[Member]:
     return [shard for shard in available_shards(view) if view.present[shard.name].storage]
 
 
+def storage_conflicts(cluster_map: ClusterMap, shards: Iterable[MemberInfo]) -> list[str]:
+    """Describe how the storages of ``shards`` differ from each other, or from those of the tables.
+
+    The leader cannot tell which storage is the right one, so it waits for the operator.
+    """
+    names = {s.storage: s.name for s in sorted(shards, key=lambda shard: shard.name, reverse=True)}
+    if len(names) > 1:
+        found = ", ".join(sorted(f"{name} has storage {one}" for one, name in names.items()))
+        return [
+            f"no table can be created or restored, because {found}: cluster.storage must be the "
+            "same folder or bucket on all shards"
+        ]
+    return [
+        f"table {name} is in storage {entry.storage.identity}, but the shards have storage "
+        f"{identity}: restart them with the table's storage, or drop the table"
+        for identity in names
+        for name, entry in cluster_map.tables.items()
+        if entry.storage is not None and entry.storage.identity != identity
+    ]
+
+
+def _all_shards_have(view: LeaderView, identity: str) -> bool:
+    return all(view.present[shard.name].storage == identity for shard in storage_shards(view))
+
+
 def with_durable_table(view: LeaderView, created: ClusterMap, name: str, now: float) -> ClusterMap:
     """Return the map ``created`` with a checkpoint folder assigned to its new table ``name``.
 
     The map is returned unchanged if no shard has storage for checkpoints.
 
     Raises:
-        NotReady: The storage may hold a table of that name.
+        NotReady: The storage may hold a table of that name, or the shards have different ones.
     """
     if name in view.map.tables or not storage_shards(view):
         return created
-    if not created.restored:
+    if not created.restored or not _all_shards_have(view, created.restored):
         raise NotReady(RESTORE_PENDING)
     readable = re.sub(r"[^A-Za-z0-9_-]", "_", name)[:100]
     folder = f"{readable}-{created.revision:x}-{created.tables[name].creation:08x}"
-    return _with_storage(created, {name: TableStorage(folder=folder, checkpointed=now)})
+    storage = TableStorage(identity=created.restored, folder=folder, checkpointed=now)
+    return _with_storage(created, {name: storage})
 
 
 def with_checkpoints(
@@ -75,10 +102,14 @@ def absent_chains(
 
 def tables_to_restore(
     cluster_map: ClusterMap, stored: Iterable[StoredTable], lost: Collection[str]
-) -> dict[str, StoredTable]:
-    """Return the stored tables that are ``lost`` or missing from the map, by name.
+) -> tuple[dict[str, StoredTable], list[str]]:
+    """Choose the stored tables that are ``lost`` or missing from the map.
 
-    If several stored tables have the same name, the one with the newest checkpoint is chosen.
+    If several stored tables have a name that the map does not know, none of them is chosen: the newest
+    could be a fresh table that hides the trained one.
+
+    Returns:
+        The tables to restore by name, and an error message for each ambiguous name.
     """
 
     def is_needed(table: StoredTable) -> bool:
@@ -87,11 +118,25 @@ def tables_to_restore(
             return entry is None
         return table.name in lost and entry.storage.folder == table.folder
 
-    return {t.name: t for t in sorted(stored, key=lambda table: table.time) if is_needed(t)}
+    found: dict[str, list[StoredTable]] = {}
+    for table in filter(is_needed, sorted(stored, key=lambda table: table.time)):
+        found.setdefault(table.name, []).append(table)
+    errors = [
+        f"the folders {', '.join(table.folder for table in tables)} (the newest last) all hold a "
+        f"table {name!r}: move all but one out of cluster.storage"
+        for name, tables in found.items()
+        if len(tables) > 1
+    ]
+    return {name: tables[0] for name, tables in found.items() if len(tables) == 1}, errors
 
 
 def restore_tables(
-    view: LeaderView, before: ClusterMap, tables: Mapping[str, StoredTable], *, complete: bool
+    view: LeaderView,
+    before: ClusterMap,
+    tables: Mapping[str, StoredTable],
+    identity: str,
+    *,
+    complete: bool,
 ) -> ClusterMap:
     """Return the map with ``tables`` placed afresh, each as a new attempt in a new segment.
 
@@ -102,12 +147,15 @@ def restore_tables(
         view: The leader's view of the cluster.
         before: The map from before the storage was listed.
         tables: From `tables_to_restore`.
+        identity: The ID of the storage that was listed.
         complete: True if the storage holds no unreadable table.
 
     Raises:
         NotReady: The cluster has changed, so the storage must be listed again.
     """
     cluster_map, shards = view.map, storage_shards(view)
+    if not _all_shards_have(view, identity):
+        raise NotReady("a shard with another storage has joined")
     registered = [peer.member.id for peer in view.present.values()]
     absent = {name for name, _ in absent_chains(cluster_map, registered)}
     for name, table in tables.items():
@@ -121,11 +169,15 @@ def restore_tables(
         place = partial(cluster_map.with_table, name, spec, replicas=view.replicas)
         cluster_map = place_table(view, name, shards, place)
         storage = TableStorage(
-            folder=table.folder, segment=segment, checkpointed=table.time, restoring=table.manifest
+            identity=identity,
+            folder=table.folder,
+            segment=segment,
+            checkpointed=table.time,
+            restoring=table.manifest,
         )
         cluster_map = _with_storage(cluster_map, {name: storage})
-    if complete and not cluster_map.restored:
-        return cluster_map.revised(restored=True)
+    if complete and cluster_map.restored != identity:
+        return cluster_map.revised(restored=identity)
     return cluster_map
 
 

@@ -21,7 +21,7 @@ class Registration:
     scope: WorkerScope = field(default_factory=WorkerScope)
     declined: tuple[tuple[str, int], ...] = ()
     memory: int | None = None
-    storage: bool = False
+    storage: str | None = None
     placement_group: str | None = None
 
 

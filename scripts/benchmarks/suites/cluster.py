@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.base.identity import new_identity
+from paramserver.checkpoint import init_storage
 from paramserver.client.connect import Client, open_client
 from paramserver.client.results import PulledTable
 from paramserver.client.table import TableClient
@@ -96,6 +97,7 @@ class Shards(NamedTuple):
 @contextlib.asynccontextmanager
 async def durable_shards(directory: Path, count: int, settings: Settings) -> AsyncIterator[Shards]:
     """Start ``count`` shards that checkpoint to ``directory`` on request; kill them on exit."""
+    init_storage(directory)
     keys = {"cluster.storage": str(directory), "cluster.checkpoint_interval": 86400}
     options = [f"--set={text}" for text in set_options({**keys, "device.select": settings.device})]
     address, pids = "", []

@@ -64,7 +64,7 @@ Table = TableClient | SparseTableClient
 class MemoryDirectory(Directory):
     """A storage in memory. While ``full``, it accepts only empty files."""
 
-    location = "memory"
+    location = identity = "memory"
 
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}

@@ -25,7 +25,7 @@ from nodes.builtin.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_IN
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.checkpoint.runs.files import attempt_and_step
 from paramserver.checkpoint.storage.directory import LocalDirectory
-from paramserver.checkpoint.storage.identity import open_storage
+from paramserver.checkpoint.storage.identity import init_storage, open_storage
 from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
 from paramserver.training.detached.client import connect_stored_runs
@@ -100,6 +100,7 @@ def standing(
     address = f"{zookeeper}/{directory.name}"
     env = {**SLOW_WORKERS, **hold.env, "PARAMSERVER_CACHE_DIR": str(directory / "cache")}
     location = storage if isinstance(storage, str) else str(directory / "storage")
+    init_storage(location)
     env |= {"PARAMSERVER_CLUSTER__STORAGE": location} if storage else {}
     names = [*(f"shard-{index}" for index in range(shards)), "worker-1"]
     with peers(directory, address, *names, TMPDIR=str(directory), **env) as started:
@@ -397,6 +398,7 @@ def test_another_machine_downloads_the_model_of_a_run_that_failed_over(tmp_path:
         serving = f"exec 3<>/dev/tcp/127.0.0.1/{port} && echo srvr >&3 && grep -q Mode: <&3"
         probe = f"until ({serving}) 2>/dev/null; do sleep 0.1; done"
         subprocess.run([*near, "timeout", str(PATIENCE), "bash", "-c", probe], check=True)
+        init_storage(inside / "storage")
         serve = ("start", f"--listen={NEAR_ADDRESS}:0", f"--set=cluster.storage={inside}/storage")
         shards = {one: start(inside / one, *serve, "--name", one) for one in ("a", "b")}
         worker = start(inside / "worker", "worker")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import secrets
 import signal
 import subprocess
@@ -17,6 +18,7 @@ import pytest
 import paramserver
 from paramserver.client.table import TableClient
 from paramserver.errors import ParamserverError, StorageFailed
+from tests.harness.command import run_in_process
 from tests.harness.disk import fill, small_disk
 from tests.harness.durable import GRADIENT, TIMEOUT, Shards, count_pushes, open_counter, shards
 from tests.harness.standalone import status
@@ -126,6 +128,37 @@ async def test_restart_after_sigkill_has_the_acknowledged_checkpoint_or_a_later_
                 least, most = load.saved, load.sent
                 if filler is not None:
                     fill(disk)
+
+
+async def test_a_missing_mount_neither_hides_a_table_nor_loses_a_checkpoint(tmp_path: Path) -> None:
+    """A symbolic link stands in for the mount."""
+    storage, bare = str(tmp_path / "mount/storage"), tmp_path / "bare"
+
+    def mount(name: str) -> None:
+        (tmp_path / name).mkdir(exist_ok=True)
+        (tmp_path / "next").symlink_to(name)
+        (tmp_path / "next").replace(tmp_path / "mount")
+
+    mount("nfs")
+    with shards(tmp_path, storage, 1) as cluster:
+        async with paramserver.connect(cluster.address, timeout=TIMEOUT) as client:
+            load = Load(await open_counter(client), 0)
+            await load.checkpoint()
+            await load.push()
+            mount("bare")
+            with pytest.raises(StorageFailed, match="mount/storage"):
+                await load.checkpoint()
+            mount("nfs")
+            await load.checkpoint()
+        cluster.stop(signal.SIGKILL)
+    mount("bare")
+    start = "start", "--embedded", f"--set=cluster.storage={storage}"
+    assert run_in_process("paramserver", *start).returncode == 3
+    assert os.listdir(bare) == []
+    mount("nfs")
+    with shards(tmp_path, storage, 1) as cluster:
+        async with paramserver.connect(cluster.address, timeout=TIMEOUT) as client:
+            assert await count_pushes(await open_counter(client)) == 1
 
 
 async def test_sigterm_of_all_shards_loses_no_acknowledged_push(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ const KIND_LABELS = {
   invalid_document: "Invalid document",
   no_leader: "No leader",
   unavailable: "Unavailable",
+  storage_unavailable: "Storage unavailable",
   restore_failed: "Restore failed",
   table_stopped: "Table stopped",
   shard_full: "Shard nearly full",

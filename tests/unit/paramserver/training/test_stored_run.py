@@ -195,7 +195,7 @@ def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: 
 
 
 def test_a_checkpoint_stays_inheritable_until_a_later_write_is_confirmed(tmp_path: Path) -> None:
-    storage = Freezing(tmp_path / "storage")
+    storage = Freezing(tmp_path)
     (stored := StoredRun(storage, "run")).submit(SUBMISSION, None, 0.0)
     writer = take_over(stored, tmp_path / "driver")
     for step in (1, 2):

@@ -153,7 +153,7 @@ def test_checkpoints_of_runs_and_durable_tables_count_on_their_primaries(
     cluster = Cluster(1, memory=9 * MIB)
     adam = TableSpec(size=MIB // 4, optimizer=Optimizer(name="adam"))  # 4 MiB, and 3 to save it
     placed = cluster.map.with_table("mine", adam, [cluster.present["shard"].member])
-    storage = TableStorage(folder="mine", checkpointed=0.0) if durable else None
+    storage = TableStorage(identity="id", folder="mine", checkpointed=0.0) if durable else None
     entry = placed.tables["mine"].model_copy(update={"storage": storage})
     cluster.map = placed.model_copy(update={"tables": {"mine": entry}})
     cluster.runs["run"] = RunSpec(name="run", table=adam, examples=1)
