@@ -299,9 +299,10 @@ class LocalDirectory(Directory):
             yield
             self._root.stat()  # without the root, a missing file says nothing
         except OSError as error:
-            raise StorageFailed(
-                f"cannot {verb} {self._root / key}: {error.strerror or error}"
-            ) from None
+            reason = error.strerror or error
+            if isinstance(error, FileNotFoundError) and not os.path.exists(self._root):
+                reason = f"{self._root} is missing, or not mounted"
+            raise StorageFailed(f"cannot {verb} {self._root / key}: {reason}") from None
 
 
 def _write_synced(path: Path, parts: Iterable[Content]) -> None:

@@ -141,7 +141,7 @@ class Restorer:
         before = self.view.map
         lost = await self._lost_tables(before)
         shards = sorted(self._shards().values(), key=lambda shard: shard.address)
-        conflicts = storage_conflicts(before, shards)
+        conflicts = storage_conflicts(before, {shard.name: shard.storage for shard in shards})
         if conflicts or not shards or (before.restored == shards[0].storage and not lost):
             self._waiting = None
             self._say(conflicts)

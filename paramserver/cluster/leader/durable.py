@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 
 from paramserver.base import PeerId
-from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.leader.admission import place_table
 from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import ClusterMap, Member, TableStorage
@@ -26,12 +25,16 @@ def storage_shards(view: LeaderView) -> list[Member]:
     return [shard for shard in available_shards(view) if view.present[shard.name].storage]
 
 
-def storage_conflicts(cluster_map: ClusterMap, shards: Iterable[MemberInfo]) -> list[str]:
-    """Describe how the storages of ``shards`` differ from each other, or from those of the tables.
+def storage_conflicts(cluster_map: ClusterMap, identities: Mapping[str, str | None]) -> list[str]:
+    """Describe how the shards' storages differ from each other, or from those of the tables.
 
     The leader cannot tell which storage is the right one, so it waits for the operator.
+
+    Args:
+        cluster_map: The cluster map.
+        identities: The ID of each shard's storage, by the shard's name.
     """
-    names = {s.storage: s.name for s in sorted(shards, key=lambda shard: shard.name, reverse=True)}
+    names = {identity: name for name, identity in sorted(identities.items(), reverse=True)}
     if len(names) > 1:
         found = ", ".join(sorted(f"{name} has storage {one}" for one, name in names.items()))
         return [

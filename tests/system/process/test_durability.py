@@ -146,7 +146,7 @@ async def test_a_missing_mount_neither_hides_a_table_nor_loses_a_checkpoint(tmp_
             await load.checkpoint()
             await load.push()
             mount("bare")
-            with pytest.raises(StorageFailed, match="mount/storage"):
+            with pytest.raises(StorageFailed, match="not mounted"):
                 await load.checkpoint()
             mount("nfs")
             await load.checkpoint()
