@@ -24,6 +24,9 @@ CONFIG = {
 }
 STORAGE = {
     "init": Command("paramserver.cli.storage:init", "Initialize a new storage, once."),
+    "rollback": Command(
+        "paramserver.cli.storage:rollback", "Give up a damaged checkpoint of a table."
+    ),
 }
 COMMANDS: dict[str, dict[str, Command | Group]] = {
     "Train": {

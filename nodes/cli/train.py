@@ -21,10 +21,11 @@ from nodes.builtin import (
 from nodes.cli import options
 from nodes.run import check_no_counts
 from paramserver.base import echo, pluralize, run_loop, suppress_echo
+from paramserver.checkpoint import BEST_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressDisplay, ProgressMode, in_terminal, open_progress
-from paramserver.training import BEST_FILE, Result, read_validation
+from paramserver.training import Result, read_validation
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:

@@ -164,7 +164,7 @@ class ScriptTask:
         write_safetensors(path, tensors, {**own, **metadata})
 
     def load(self, path: Path) -> Floats:
-        """Return the weights of a file that `save` wrote; see `Task.load`."""
+        """Return the weights of a file that `save` wrote."""
         weights = aligned(self.description.size)
         weights.fill(0)
         try:

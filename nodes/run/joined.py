@@ -16,7 +16,7 @@ from paramserver.config import RECIPE_TASK, ClusterConfig, RunSpec, read_secret
 from paramserver.errors import NotReady
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
-from paramserver.training import Plan, Task, missing_peers, run_directory
+from paramserver.training import Plan, Task, missing_peers
 
 FIRST_NOTICE_AFTER = 0.5
 NOTICE_INTERVAL = 10.0
@@ -94,7 +94,7 @@ def _without_cluster(cluster: ClusterConfig, plan: Plan[Task]) -> str:
     if plan.resume is None:
         return "train on this machine without --join and --zookeeper"
     peers = ("--peers", "2") if cluster.zookeeper.address is not None else ()
-    own = run_directory("", plan.resume.checkpoint)
+    own = plan.resume.checkpoint.home
     command = replace(plan, cluster_options=()).resume_command(own, *peers)
     return f"resume on this machine with `{command}`"
 

@@ -1,10 +1,14 @@
-"""Downloads and uploads a run's directory when ``--output`` or ``--resume`` is a URL."""
+"""Keeps a run in an object store when ``--output`` or ``--resume`` is a URL.
+
+The checkpoints go straight to the store. The run's other files are written to a local directory, and
+are uploaded before each checkpoint is committed and when the run ends.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
-import secrets
 import shlex
 import shutil
 import time
@@ -16,26 +20,31 @@ from typing import Any
 from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
 from nodes.run.progress_bar import show_transfer
 from nodes.run.resume import latest
-from nodes.run.settings import CheckpointConfig
-from paramserver.base import echo, open_atomic, write_atomic
+from paramserver.base import POLL_INTERVAL, echo, open_atomic, write_atomic
 from paramserver.checkpoint import (
+    BEST_FILE,
     CHECKPOINTS_DIR,
     MODEL_FILE,
+    READ_BYTES,
     SCHEMES,
-    Bucket,
     Checkpoint,
     ObjectUrl,
-    RunFiles,
-    RunIndex,
-    RunLock,
-    Uploader,
-    download_latest,
-    read_index,
-    run_url,
+    RunLog,
+    has_checkpoints,
+    load_latest,
+    open_directory,
+    open_log,
+    run_location,
 )
-from paramserver.errors import BadCheckpoint, LockLost, NotReady, ParamserverError, UserError
+from paramserver.errors import (
+    LockLost,
+    NotReady,
+    ParamserverError,
+    StorageFailed,
+    TryAgain,
+    UserError,
+)
 from paramserver.training import (
-    BEST_FILE,
     EVENTS_FILE,
     RESULT_FILE,
     RUNS,
@@ -43,17 +52,14 @@ from paramserver.training import (
     RunDirectory,
     is_locked,
     link,
-    owning_directory,
 )
 
-FILES = RunFiles(
-    running=(*SAVED_DATA_FILES, RECIPE_FILE, EVENTS_FILE),
-    final=(MODEL_FILE, BEST_FILE, "*.log", RESULT_FILE),
-    outdated=(BEST_FILE, RESULT_FILE),
-)
-"""The files to upload. No others are, because the directory may also hold the cluster's secret."""
+RUNNING_FILES = (*SAVED_DATA_FILES, RECIPE_FILE, EVENTS_FILE)
+"""The files that a resumed run needs beside its checkpoint."""
+FINAL_FILES = (MODEL_FILE, BEST_FILE, "*.log", RESULT_FILE)
+"""The files to upload at the end. No others are, as the directory may have the cluster's secret."""
 DRIVER_FILE = ".driver"
-"""The file with the ID that a directory is uploaded under, so that an upload can be continued."""
+"""The file that records a directory's place in the log of a URL, so that its upload can be finished."""
 _OTHER_URL = re.compile(r"([a-z][a-z0-9+]+):/")
 
 
@@ -66,20 +72,20 @@ def open_run(
     If the output is in an object store, the context ends with the final upload.
 
     Raises:
-        UserError: The output holds another run or is in use, or there is no valid checkpoint.
+        UserError: The output holds another run, or there is no valid checkpoint.
         NotReady: The store is unreachable at the start.
         TryAgain, LockLost: The final upload failed; the message says how to finish it.
     """
     target = _parse(output) if output is not None else None
     source = _parse(resume) if resume is not None else None
     if target is None and isinstance(source, ObjectUrl):
-        target = run_url(source)
+        target = run_location(source)
     if isinstance(target, ObjectUrl):
         with RemoteOutput(result, target).open(source) as opened:
             yield opened
     elif isinstance(source, ObjectUrl) and target is not None:
         with RunDirectory(target) as directory:
-            _, checkpoint = _download(source, target, FILES.running)
+            checkpoint = _download(source, target, RUNNING_FILES)
             directory.keep()
         yield target, checkpoint
     else:
@@ -89,99 +95,100 @@ def open_run(
 class RemoteOutput:
     """A run's prefix in an object store, and the local directory that is uploaded to it.
 
+    Args:
+        result: The run's result, whose paths become URLs after the final upload.
+        url: The prefix.
+
     Attributes:
         url: The prefix.
         directory: The directory. It is deleted once everything has been uploaded.
+        log: The run's checkpoints in the store.
     """
 
     def __init__(self, result: Result, url: ObjectUrl) -> None:
         self.url, self.directory = url, RUNS / result.run
         self._result, self._opened_at = result, time.monotonic()
-        self._lock = RunLock(url, secrets.token_hex(8))
+        self._upload = _Upload(self.directory, url, RunLog(open_log(url)))
+        self.log = self._upload.log
         self._checkpoint: Checkpoint | None = None
-        self._stored: list[Path] = []
-        self._uploader: Uploader | None = None
-        self._timeout = 0.0
+        self._resuming = False
+        self._timeout: float | None = None
 
     @contextlib.contextmanager
     def open(self, source: Path | None) -> Iterator[tuple[RemoteOutput, Checkpoint | None]]:
-        """Lock the run's output URL, and download the checkpoint ``source``, if any; see `open_run`."""
-        resuming = isinstance(source, ObjectUrl) and run_url(source) == self.url
-        with contextlib.ExitStack() as unstarted:
-            try:
-                self.directory.mkdir(parents=True)
-            except OSError as error:
-                raise UserError(
-                    f"cannot create {self.directory}, which holds the files until they are "
-                    f"uploaded: {error.strerror}: run the command in a writable directory"
-                ) from None
-            unstarted.callback(shutil.rmtree, self.directory, ignore_errors=True)
-            if resuming:
-                self._lock.acquire(lambda index: _require_checkpoints(index, self.url))
+        """Check the run's output URL, and find the checkpoint ``source``, if any; see `open_run`."""
+        self._resuming = isinstance(source, ObjectUrl) and run_location(source) == self.url
+        if not self._resuming:
+            _require_unused(self.url)
+        try:
+            self.directory.mkdir(parents=True)
+        except OSError as error:
+            raise UserError(
+                f"cannot create {self.directory}, which holds the files until they are "
+                f"uploaded: {error.strerror}: run the command in a writable directory"
+            ) from None
+        failed = True
+        try:
+            if isinstance(source, ObjectUrl):
+                names = (*RUNNING_FILES, RESULT_FILE) if self._resuming else RUNNING_FILES
+                self._checkpoint = _download(source, self.directory, names)
+                self._upload.skip(names if self._resuming else ())
+            elif source is not None:
+                self._checkpoint = latest(source)
+            yield self, self._checkpoint
+            failed = False
+        finally:
+            if self._timeout is not None:
+                self._finish(self._timeout, failed=failed)
             else:
-                _acquire_unused(self._lock)
-            unstarted.callback(self._release)
-            write_atomic(self.directory / DRIVER_FILE, self._lock.index.driver.encode())
-            self._fetch(source, resuming=resuming)
-            failed = True
-            try:
-                yield self, self._checkpoint
-                failed = False
-            finally:
-                if self._uploader is not None:
-                    unstarted.pop_all()
-                    self._finish(self._uploader, failed=failed)
+                shutil.rmtree(self.directory, ignore_errors=True)
 
     def link_saved_data(self, sources: Iterable[Path | None]) -> None:
         """Link the in-memory data that an earlier attempt saved into the directory, for upload.
 
         ``sources`` are the paths of the run's data. Paths of the user's own files are ignored.
         """
-        home = owning_directory(self._checkpoint) if self._checkpoint is not None else None
+        home = self._checkpoint.home if self._checkpoint is not None else None
         for path in sources:
             saved = path is not None and home is not None and path.parent == home.absolute()
             if path and saved and path.name in SAVED_DATA_FILES and home != self.directory:
                 link(path, self.directory / path.name)
 
-    def start(self, settings: CheckpointConfig, on_lost: Callable[[str], None]) -> None:
-        """Start uploading. If another driver takes over, ``on_lost`` is called on another thread."""
-        uploader = Uploader(self._lock, self.directory, FILES, settings.keep, on_lost)
-        uploader.start(self._stored)
-        self._uploader, self._timeout = uploader, settings.upload_timeout
+    def start(self, timeout: float) -> Callable[[], None]:
+        """Take the prefix over from any earlier driver, now that the run is ready to start.
+
+        Args:
+            timeout: Seconds without progress after which the final upload is given up.
+
+        Returns:
+            A blocking function that uploads the files that a checkpoint needs.
+        """
+        if not self._resuming:  # again, because preparing the data may have taken long
+            _require_unused(self.url)
+        self._upload.take_over()
+        self._timeout = timeout
         echo(f"output: {self.url}, uploaded from {self.directory}")
+        return lambda: self._upload.sync(RUNNING_FILES)
 
-    def _fetch(self, source: Path | None, *, resuming: bool) -> None:
-        if not isinstance(source, ObjectUrl):
-            self._checkpoint = latest(source) if source is not None else None
-            return
-        names = (*FILES.running, RESULT_FILE) if resuming else FILES.running
-        url, self._checkpoint = _download(source, self.directory, names)
-        if resuming:
-            self._stored = [path for name in names if (path := self.directory / name).exists()]
-            # An older checkpoint is uploaded again, so that the next resume starts from it.
-            if url.name == self._lock.index.checkpoints[0]:
-                self._stored.append(self._checkpoint.directory)
-
-    def _release(self) -> None:
-        with contextlib.suppress(ParamserverError):  # the lock expires by itself
-            self._lock.release()
-
-    def _finish(self, uploader: Uploader, *, failed: bool) -> None:
+    def _finish(self, timeout: float, *, failed: bool) -> None:
         """Upload the remaining files, and on success replace the result's local paths by URLs."""
         result = self._result
         urls: dict[str, Any] = {"output": str(self.url)}
         if result.model_file is not None:
             urls["model_file"] = str(self.url / MODEL_FILE)
-        if result.checkpoint is not None:
-            folder = uploader.folder(Path(result.checkpoint).name)
-            urls["checkpoint"] = str(self.url / CHECKPOINTS_DIR / folder)
-        seconds = time.monotonic() - self._opened_at
+
+        def write_result() -> None:
+            if result.checkpoint is not None and self.log.newest is not None:
+                urls["checkpoint"] = str(self.url / CHECKPOINTS_DIR / self.log.newest.folder)
+            seconds = time.monotonic() - self._opened_at
+            try:
+                replace(result, total_seconds=seconds, **urls).write(self.directory)
+            except NotReady as error:
+                echo(str(error))
+
         try:
-            replace(result, total_seconds=seconds, **urls).write(self.directory)
-        except NotReady as error:
-            echo(str(error))
-        try:
-            _finish_upload(uploader, self.directory, self.url, self._timeout)
+            write_result()  # for an upload that is finished later
+            self._upload.finish(timeout, write_result)
         except ParamserverError as error:
             result.resume = None  # it would go back to an older checkpoint
             if not failed:
@@ -191,6 +198,73 @@ class RemoteOutput:
         for key, url in urls.items():
             setattr(result, key, url)
         shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class _Upload:
+    """Copies the files of a run's ``directory`` to ``url``, for as long as ``log`` is not fenced."""
+
+    def __init__(self, directory: Path, url: ObjectUrl, log: RunLog) -> None:
+        self._directory, self._url, self.log = directory, url, log
+        self._store = open_directory(url)
+        self._uploaded: dict[str, tuple[int, ...]] = {}
+
+    def take_over(self) -> None:
+        self.log.take_over()
+        place = [str(self._url), self.log.segment, self.log.owner]
+        write_atomic(self._directory / DRIVER_FILE, json.dumps(place).encode())
+
+    def skip(self, names: Iterable[str]) -> None:
+        """Record that the store has the current content of these files, if they exist."""
+        paths = (self._directory / name for name in names)
+        self._uploaded |= {path.name: _identity(path) for path in paths if path.exists()}
+
+    def sync(
+        self, patterns: Sequence[str], on_progress: Callable[[int], None] = lambda _: None
+    ) -> None:
+        """Upload the files that have changed, and delete the outcome of an earlier attempt."""
+        for path in (path for one in patterns for path in sorted(self._directory.glob(one))):
+            if path.is_file() and self._uploaded.get(path.name) != (identity := _identity(path)):
+                self.log.take_over()  # raises if another driver owns the prefix by now
+                self._store.write_file(path.name, path, on_progress)
+                self._uploaded[path.name] = identity
+        with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
+            self.log.take_over()
+            outcome = (RESULT_FILE, BEST_FILE)
+            self._store.delete([name for name in outcome if not (self._directory / name).exists()])
+
+    def finish(self, timeout: float, before_files: Callable[[], None] = lambda: None) -> None:
+        """Upload the directory's newest checkpoint, if it has one, and then all its files.
+
+        Raises:
+            TryAgain: Nothing new was uploaded for ``timeout`` seconds.
+            LockLost: Another driver has taken over.
+        """
+        directory, url = self._directory.absolute(), self._url
+        command = f"paramserver runs upload {shlex.quote(str(directory))}"
+        again = f"`{command} {shlex.quote(str(url))}`"
+        echo(f"uploading to {url}; if that is interrupted, finish it with {again}")
+        since, done = time.monotonic(), (0, self.log.newest)
+        with show_transfer(f"uploading to {url}") as on_progress:
+            while True:
+                try:
+                    self.sync(RUNNING_FILES, on_progress)
+                    if has_checkpoints(directory):
+                        last = load_latest(directory)
+                        self.log.add_copy(last.manifest, last.directory, on_progress)
+                    before_files()
+                    return self.sync(FINAL_FILES, on_progress)
+                except LockLost as error:
+                    advice = f"to keep them, run `{command} OTHER_URL`"
+                    raise LockLost(f"{error}; the files are in {directory}: {advice}") from None
+                except NotReady as error:
+                    if done != (done := (len(self._uploaded), self.log.newest)):
+                        since = time.monotonic()
+                    if time.monotonic() - since > timeout:
+                        raise TryAgain(
+                            f"the upload made no progress for {timeout:g} s ({error}); the files are "
+                            f"in {directory}: finish the upload with {again}"
+                        ) from None
+                    time.sleep(POLL_INTERVAL)
 
 
 def upload_run(directory: Path, location: Path, timeout: float) -> ObjectUrl:
@@ -203,35 +277,26 @@ def upload_run(directory: Path, location: Path, timeout: float) -> ObjectUrl:
     """
     if not isinstance(url := _parse(location), ObjectUrl):
         raise UserError(f"{url}: expected a URL, such as s3://bucket/runs/first")
-    if not (directory / MODEL_FILE).is_file() and not any(directory.glob(f"{CHECKPOINTS_DIR}/*")):
+    if not (directory / MODEL_FILE).is_file() and not has_checkpoints(directory):
         raise UserError(f"{directory}: contains neither a model nor a checkpoint")
     if is_locked(directory):
         raise UserError(f"{directory}: the run is in progress: wait, or stop it first")
-    marker = directory / DRIVER_FILE
-    if not marker.is_file():
-        write_atomic(marker, secrets.token_hex(8).encode())
-    if not re.fullmatch(rb"[0-9a-f]{16}", driver := marker.read_bytes()):
-        raise UserError(f"{marker} is corrupt: delete it")
-    lock = RunLock(url, driver.decode())
-    _acquire_unused(lock)
-    uploader = Uploader(lock, directory, FILES, len(lock.index.checkpoints) + 1)
-    uploader.start()
-    _finish_upload(uploader, directory, url, timeout)
+    log = RunLog(open_log(url))
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        earlier, segment, owner = json.loads((directory / DRIVER_FILE).read_bytes())
+        if earlier == str(url) and int(segment) <= log.checkpoints.listing().next.segment:
+            log = RunLog(log.checkpoints, int(segment), owner=str(owner))
+    upload = _Upload(directory, url, log)
+    if log.segment is None:
+        _require_unused(url)
+        upload.take_over()
+    upload.finish(timeout)
     return url
 
 
-def _finish_upload(uploader: Uploader, directory: Path, url: ObjectUrl, timeout: float) -> None:
-    command = f"paramserver runs upload {shlex.quote(str(directory.absolute()))}"
-    again = f"`{command} {shlex.quote(str(url))}`"
-    echo(f"uploading to {url}; if that is interrupted, finish it with {again}")
-    try:
-        with show_transfer(f"uploading to {url}") as on_progress:
-            uploader.finish(timeout, on_progress)
-    except ParamserverError as error:
-        advice = f"finish the upload with {again}"
-        if isinstance(error, LockLost):
-            advice = f"to keep them, run `{command} OTHER_URL`"
-        raise type(error)(f"{error}; the files are in {directory.absolute()}: {advice}") from None
+def _identity(path: Path) -> tuple[int, ...]:
+    status = path.stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _parse(location: str | Path) -> Path:
@@ -243,65 +308,29 @@ def _parse(location: str | Path) -> Path:
     return path
 
 
-def _require_checkpoints(index: RunIndex | None, url: ObjectUrl) -> None:
-    if index is None:
-        raise BadCheckpoint(f"{url} holds no run: pass the URL that --output was given")
-    if not index.checkpoints:
-        raise BadCheckpoint(f"{url} has no checkpoint yet: wait for one, or start the run again")
-
-
-def _acquire_unused(lock: RunLock) -> None:
-    """Acquire the lock on a run's output URL in an object store, for a new run.
-
-    The function raises `UserError` if the URL already holds another run's model or checkpoints.
-    """
-    url, bucket = lock.url, Bucket(lock.url.bucket, retries=1)
-    leftovers: list[str] = []
-
-    def check(index: RunIndex | None) -> None:
-        if index is None:
-            for name in (*FILES.running, MODEL_FILE, BEST_FILE, RESULT_FILE):
-                if bucket.head((url / name).key) is not None:
-                    raise UserError(f"{url / name} would be overwritten: choose another URL")
-        elif index.driver != lock.index.driver:
-            if index.checkpoints or MODEL_FILE in index.files:
-                raise UserError(
-                    f"{url} holds another run: choose another URL, or continue that run with "
-                    f"--resume {shlex.quote(str(url))}"
-                )
-            leftovers.extend((url / name).key for name in index.files)
-
-    lock.acquire(check)
-    if leftovers:  # they belong to a run that ended before its first checkpoint
-        try:
-            lock.update(files={})
-            bucket.delete(leftovers)
-        except BaseException:
-            lock.close()
-            raise
-
-
-def _download(
-    source: ObjectUrl, directory: Path, names: Sequence[str]
-) -> tuple[ObjectUrl, Checkpoint]:
-    """Download a run's latest valid checkpoint, or the given one, and the files ``names``."""
-    url, bucket = run_url(source), Bucket(source.bucket)
-    index = read_index(bucket, url)
-    _require_checkpoints(index, url)
-    assert index is not None
-    candidates = [url / CHECKPOINTS_DIR / folder for folder in index.checkpoints]
-    with show_transfer(f"downloading {source}") as on_progress:
-        found = download_latest(
-            bucket, candidates if source == url else [source], directory, on_progress
+def _require_unused(url: ObjectUrl) -> None:
+    """Raise `UserError` if a URL holds another run's model or checkpoints, or the user's own files."""
+    store, listing = open_directory(url), open_log(url).listing()
+    is_a_run = listing.next.segment > 0  # which may have ended before its first checkpoint
+    names = (MODEL_FILE,) if is_a_run else (*RUNNING_FILES, MODEL_FILE, BEST_FILE, RESULT_FILE)
+    found = [name for name in names if store.read(name, 1) is not None]
+    if listing.checkpoints or (is_a_run and found):
+        raise UserError(
+            f"{url} holds another run: choose another URL, or continue that run with "
+            f"--resume {shlex.quote(str(url))}"
         )
+    if found:
+        raise UserError(f"{url / found[0]} would be overwritten: choose another URL")
+
+
+def _download(source: ObjectUrl, directory: Path, names: Sequence[str]) -> Checkpoint:
+    """Find a run's latest valid checkpoint, or the given one, and download the files ``names``."""
+    checkpoint, store = load_latest(source), open_directory(run_location(source))
+    with show_transfer(f"downloading {source}") as on_progress:
         # The checkpoint's fingerprint verifies the data. A user's own files are not overwritten.
         for name in names:
-            if name in index.files and not (directory / name).exists():
-                with contextlib.suppress(UserError), open_atomic(directory / name) as file:
-                    try:
-                        for piece in bucket.read((url / name).key):
-                            on_progress(file.write(piece))
-                    except FileNotFoundError:
-                        raise UserError(f"{url / name} was deleted") from None
-    echo(f"downloaded {found[0]}")
-    return found
+            if not (directory / name).exists() and store.read(name, 1) is not None:
+                with open_atomic(directory / name) as file:
+                    while piece := store.read(name, READ_BYTES, file.tell()):
+                        on_progress(file.write(piece))
+    return replace(checkpoint, home=directory)

@@ -22,18 +22,16 @@ import contextlib
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
 from nodes.run.settings import RunSettings, Settings, check_protected_keys
-from paramserver.base import echo
-from paramserver.checkpoint import MANIFEST, Checkpoint, load_latest
+from paramserver.checkpoint import Checkpoint, load_latest
 from paramserver.config import ClusterConfig, LoadedConfig, load
 from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
-from paramserver.training import Resume, Task, is_locked
+from paramserver.training import Resume, is_locked
 
 COUNT_KEYS = ("peers", "shards", "workers")
 
@@ -46,7 +44,7 @@ def latest(folder: Path) -> Checkpoint:
         UserError: The run is still in progress and has no checkpoint yet.
     """
     try:
-        return load_latest(folder, echo)
+        return load_latest(folder)
     except BadCheckpoint:
         if is_locked(folder):
             raise UserError(
@@ -68,7 +66,7 @@ def stored_settings(model: type[Settings], checkpoint: Checkpoint, document: obj
         first = error.errors(include_url=False)[0]
         place = ".".join(str(part) for part in ("recipe", *first["loc"]))
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory}: {MANIFEST} is corrupt: {place}: {first['msg']}"
+            f"checkpoint {checkpoint.directory}: its manifest is corrupt: {place}: {first['msg']}"
         ) from None
 
 
@@ -94,7 +92,7 @@ def restore_settings(
         ConfigurationError: An override is invalid, or changes a key that a resumed run must keep.
             The message has one line per key.
     """
-    name = str(checkpoint.directory / MANIFEST)
+    name = f"checkpoint {checkpoint.directory}"
     document = restorable_keys({**stored, "cluster": _without_defaults(stored["cluster"])}, flags)
     loaded = load(model, document=document, name=name, aliases=aliases, sets=sets, flags=flags)
     check_protected_keys(loaded, name)
@@ -139,16 +137,14 @@ def _has_counts(flags: Mapping[str, object]) -> bool:
     return any(flags.get(f"cluster.{key}") is not None for key in COUNT_KEYS)
 
 
-def load_resume(
-    checkpoint: Checkpoint, task: Task, output: Path, stored: RunSettings, settings: RunSettings
-) -> Resume:
-    """Load the state to resume from, and record how ``settings`` differ from the ``stored`` ones."""
+def load_resume(checkpoint: Checkpoint, stored: RunSettings, settings: RunSettings) -> Resume:
+    """Return the checkpoint to resume from, with how ``settings`` differ from the ``stored`` ones."""
     overrides = tuple(
         f"{key}={new if isinstance(new, str) else json.dumps(new)}"
         for key, _, new in _changes(stored.dump(), settings)
         if new is not None
     )
-    return replace(Resume.load(checkpoint, task, output), overrides=overrides)
+    return Resume(checkpoint, overrides=overrides)
 
 
 def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool) -> list[str]:

@@ -21,7 +21,7 @@ from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
 from paramserver.base import echo, nonblocking_echo
-from paramserver.checkpoint import MODEL_FILE, Checkpoint, MappedRows
+from paramserver.checkpoint import MODEL_FILE, Checkpoint, MappedRows, RunLog, open_log
 from paramserver.cli import Interrupted
 from paramserver.config import read_secret
 from paramserver.errors import (
@@ -45,15 +45,13 @@ from paramserver.peer import create_launcher
 from paramserver.training import (
     EVENTS_FILE,
     RESULT_FILE,
+    RUNS,
     EventStream,
     Plan,
     Result,
     RunDirectory,
     Sink,
     Task,
-    needs_storage,
-    owning_directory,
-    run_directory,
 )
 from paramserver_kernels.errors import KernelError
 
@@ -117,10 +115,10 @@ class Session(ABC, Generic[T]):
         self._remote: RemoteOutput | None = None
         if isinstance(output, RemoteOutput):
             self._remote, output = output, output.directory
-        self.directory = output if output is not None else run_directory(result.run, checkpoint)
+        home = checkpoint.home if checkpoint is not None else None
+        self.directory = output or home or RUNS / result.run
         self._join = join
         self._checkpoint = checkpoint
-        home = owning_directory(checkpoint) if checkpoint is not None else None
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
         self._directory = RunDirectory(self.directory, resuming=self._resuming)
         self._exit_stack = contextlib.ExitStack()
@@ -174,8 +172,6 @@ class Session(ABC, Generic[T]):
     def _joins(self, settings: RunSettings) -> bool:
         """Return True if the run uses an existing cluster, and check that its secret can be read."""
         if self._join is None and settings.cluster.zookeeper.address is None:
-            if self._checkpoint is not None and self._checkpoint.stored is not None:
-                raise needs_storage(self._checkpoint)
             self._own_cluster = True
             return False
         if settings.launch.on != "local":
@@ -189,13 +185,15 @@ class Session(ABC, Generic[T]):
         """Make ``plan`` the session's plan, now that the run is ready to start, and return it.
 
         From now on the run's directory is kept even if the run fails. If the output is a URL, this
-        method also starts uploading the directory.
+        method also fences any earlier driver there.
         """
+        if (remote := self._remote) is not None:
+            upload = remote.start(config.upload_timeout)
+            plan = replace(plan, log=remote.log, url=str(remote.url), upload=upload)
+        elif plan.log is None:
+            plan = replace(plan, log=RunLog(open_log(self.directory)))
         self._directory.keep()
         self.result.output = str(self.directory)
-        if self._remote is not None:
-            plan = replace(plan, url=str(self._remote.url))
-            self._remote.start(config, self._stop_from_thread)
         self._plan = plan
         return plan
 
@@ -260,7 +258,7 @@ class Session(ABC, Generic[T]):
     def _earlier_history(self) -> History:
         history = History()
         if (checkpoint := self._checkpoint) is not None:
-            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
+            history.load(checkpoint.home / EVENTS_FILE, checkpoint.run["epochs_done"])
         return history
 
     def stop(self, reason: str) -> None:
@@ -271,11 +269,6 @@ class Session(ABC, Generic[T]):
             self._driver.stop(reason)
         elif self._task is not None:
             self._task.cancel()
-
-    def _stop_from_thread(self, reason: str) -> None:
-        if self._task is not None and not self._task.done():
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                self._task.get_loop().call_soon_threadsafe(self.stop, reason)
 
     def cancel(self) -> None:
         """Abort the run immediately, together with its local peers."""

@@ -25,7 +25,6 @@ from paramserver.config import (
     LoadedConfig,
     Mode,
     Optimizer,
-    PositiveInt,
     Seconds,
     Section,
     StatusConfig,
@@ -53,13 +52,14 @@ class CheckpointConfig(Section):
 
     Attributes:
         every: The interval between checkpoints, in seconds.
-        keep: The number of most recent checkpoints to retain.
+        keep: The number of most recent checkpoints to retain. At least 2 are needed, so that
+            the run can fall back if the newest is damaged.
         upload_timeout: With an output in an object store, the seconds without progress after which
             the final upload is given up. The files then stay on the driver's disk.
     """
 
     every: Seconds = 60.0
-    keep: PositiveInt = 3
+    keep: Annotated[int, Field(ge=2)] = 3
     upload_timeout: Seconds = 300.0
 
 

@@ -3,12 +3,17 @@
 This package does not decide when a run is checkpointed (`paramserver.training.driver.saver`), and does
 not keep old versions of slices in memory (`paramserver.shard`).
 
-- `runs` has the checkpoints that a driver writes into a run's directory. Start with `runs.files`.
-- `tables` has the checkpoints that shards write to ``cluster.storage``. Start with `tables.log`.
+`docs/concepts/durability.md` describes the design, which is the same for tables and for runs.
+
+- `log` commits checkpoints, fences earlier writers and deletes old checkpoints. Start reading there.
+- `manifest` describes one checkpoint, and `messages` defines the requests to the shards.
+- `service` assembles a shard's components, and `calls` runs their blocking calls on threads.
+- `slices` pins slices on their primaries, and moves them to and from a checkpoint's files.
+- `tables` decides when the tables of the client library are checkpointed and restored.
+- `runs` adds the scheduler's state to a run's checkpoints, and exports its models.
 - `storage` gives access to shared folders and object stores.
-- `tensors` reads and writes safetensors files.
-- `rows` and `row_checksums` store sparse tables in a model file.
-- `messages` defines the requests with which shards write and load slices.
+- `tensors` reads and writes safetensors files, and `rows` and `row_checksums` store sparse tables in a
+  model file.
 """
 
 from typing import TYPE_CHECKING
@@ -16,6 +21,9 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from paramserver.checkpoint.calls import StorageCalls
+    from paramserver.checkpoint.log import MIN_KEPT, READ_BYTES, CheckpointLog
+    from paramserver.checkpoint.manifest import Manifest, decode_manifest, encode_manifest
     from paramserver.checkpoint.rows import (
         ROWS_PREFIX,
         MappedRows,
@@ -24,47 +32,35 @@ if TYPE_CHECKING:
         lookup_rows,
         row_tensors,
     )
-    from paramserver.checkpoint.runs.checkpointer import Checkpointer, Snapshot
-    from paramserver.checkpoint.runs.files import (
+    from paramserver.checkpoint.runs.checkpointer import Checkpointer
+    from paramserver.checkpoint.runs.export import ModelExport
+    from paramserver.checkpoint.runs.run_log import RunLog
+    from paramserver.checkpoint.runs.saved import (
+        BEST_FILE,
         CHECKPOINTS_DIR,
-        MANIFEST,
-        MAX_MANIFEST_BYTES,
         MODEL_FILE,
         MODEL_INFO_FILE,
-        STORED_SUFFIX,
         Checkpoint,
-        StoredSlices,
-        attempt_and_step,
-        checkpoint_name,
+        has_checkpoints,
         is_ahead,
-        list_checkpoints,
-        load,
         load_latest,
-        next_attempt,
-        step_of,
-        write,
+        newest_manifest,
+        open_log,
+        run_location,
     )
-    from paramserver.checkpoint.runs.remote.index import RunIndex, RunLock, read_index
-    from paramserver.checkpoint.runs.remote.parts import download, download_latest, run_url
-    from paramserver.checkpoint.runs.remote.uploader import RunFiles, Uploader
-    from paramserver.checkpoint.runs.row_state import write_rows
-    from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource
-    from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
+    from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
     from paramserver.checkpoint.storage.directory import Directory, LocalDirectory, open_directory
     from paramserver.checkpoint.storage.identity import find_storage, init_storage, open_storage
     from paramserver.checkpoint.storage.urls import SCHEMES, ObjectUrl, parse_location
-    from paramserver.checkpoint.tables.calls import StorageCalls
-    from paramserver.checkpoint.tables.checkpointer import MAX_ABANDONED
-    from paramserver.checkpoint.tables.primaries import Primaries
+    from paramserver.checkpoint.tables.catalog import roll_back
     from paramserver.checkpoint.tables.restorer import Restorer
-    from paramserver.checkpoint.tables.runs import CheckpointId, RunSlices
-    from paramserver.checkpoint.tables.service import DurableTables
     from paramserver.checkpoint.tensors import (
         MappedTensors,
         Tensors,
         encode_tensors,
         read_json_metadata,
+        view_metadata,
         view_tensors,
         write_safetensors,
     )

@@ -1,7 +1,4 @@
-"""Messages that checkpoint and restore durable tables and runs. Kinds 224 to 239, and 248 to 251.
-
-Slices travel only between their primary and the storage, except for `ReadStoredWeights`.
-"""
+"""Messages that checkpoint and restore tables and runs. Kinds 224 to 239, and 248 to 251."""
 
 from __future__ import annotations
 
@@ -15,15 +12,50 @@ from paramserver.rpc import Count, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft
 
 RunName = Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
+FileName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]{0,200}$")]
+MAX_FILE_BYTES = 1 << 30
 
 
 class SliceFile(NamedTuple):
-    """A stored slice: its file's size in bytes and BLAKE3 hash, its update count and BSP step."""
+    """One file of a stored slice; see `paramserver.checkpoint.slices.files`.
 
-    size: Count
+    Attributes:
+        size: Its size in bytes.
+        hash: Its BLAKE3 hash.
+        store: In a file of rows, the index of their row store.
+        rows: In a file of rows, their number.
+    """
+
+    size: Annotated[int, Field(ge=0, le=MAX_FILE_BYTES)]
     hash: str
+    store: Count
+    rows: Count
+
+
+class StoredSlice(NamedTuple):
+    """A slice in a checkpoint: its update count, its BSP step, and its files."""
+
     updates: Count
     step: Count
+    files: list[SliceFile]
+
+
+class PendingFile(NamedTuple):
+    """A file that a shard wants its driver to write or read: file ``number`` of a ``slice``.
+
+    ``size`` is the number of bytes to write, and 0 for a file to read.
+    """
+
+    slice: Count
+    number: Count
+    size: Annotated[int, Field(ge=0, le=MAX_FILE_BYTES)]
+
+
+class StoragePath(NamedTuple):
+    """The directory of a run's checkpoints, as a ``prefix`` in the storage with this ``identity``."""
+
+    identity: str
+    prefix: Annotated[str, Field(max_length=1000)]
 
 
 @message(225)
@@ -43,12 +75,12 @@ class ReserveBuffers(RequestMessage[SlicesLeft]):
 
 @message(228)
 class PinSlicesReply:
-    """The reply to `PinSlices`, with the update count of each slice.
+    """The reply to `PinSlices`, with the update count and the BSP step of each slice.
 
     All replicas have these updates, unless a slice has not reached the request's ``target`` yet.
     """
 
-    updates: list[Count]
+    versions: list[tuple[Count, Count]]
 
 
 @message(227)
@@ -56,11 +88,13 @@ class PinSlices(RequestMessage[PinSlicesReply]):
     """Make a primary keep its slices' current versions, and the next few, for a checkpoint.
 
     Attributes:
-        checkpoint: The checkpoint's ID, which is also the folder of its files.
+        checkpoint: The ID of this try to take a checkpoint.
         leaving: If set, the slices accept no pushes for as long as this peer is a replica.
         catch_up: With ``leaving``, the update count that slices may still reach first.
         target: For a run, keep only each slice's first version with at least this many updates.
             Repeat the request until all have it.
+        export: True if the slices are pinned for a model file, which needs only their weights. An
+            export does not interrupt a checkpoint that is in progress.
     """
 
     table: str
@@ -69,31 +103,44 @@ class PinSlices(RequestMessage[PinSlicesReply]):
     leaving: PeerId | None = None
     catch_up: Count = 0
     target: Count | None = None
+    export: bool = False
 
 
 @message(230)
-class WriteSlicesReply:
-    """Reply to `WriteSlices`: a file per pinned slice, or None if the long poll timed out first."""
+class TransferStatus:
+    """The reply to `WriteSlices` and to `LoadSlices`.
 
-    files: list[SliceFile] | None
+    Attributes:
+        written: None while the transfer is in progress. After that, the slices that were written.
+        pending: The files that the driver is to move with `RelayFile`.
+    """
+
+    written: list[StoredSlice] | None
+    pending: list[PendingFile]
 
 
 @message(229)
-class WriteSlices(RequestMessage[WriteSlicesReply]):
+class WriteSlices(RequestMessage[TransferStatus]):
     """Make a primary store its pinned slices. Repeat the request to keep waiting.
 
     Attributes:
+        checkpoint: The ID that `PinSlices` had.
+        folder: The folder of the files.
         updates: The update count at which to store them. A slice that was pinned at a higher count
             is stored at that one.
         exact: True to fail if a slice has passed ``updates`` without keeping that version.
-        folder: The folder of the files, if that is not the checkpoint's ID.
+        path: For a run, where its checkpoints are. The files pass through the driver if this is None,
+            or if the primary does not have that storage.
+        known: The pending files that the driver is moving already.
     """
 
     table: str
     checkpoint: Folder
+    folder: Folder
     updates: Count
-    exact: bool
-    folder: Folder | None = None
+    exact: bool = True
+    path: StoragePath | None = None
+    known: tuple[PendingFile, ...] = ()
 
 
 class LastCheckpoint(NamedTuple):
@@ -147,46 +194,29 @@ class DropStoredTable(RequestMessage[Acknowledged]):
 
 
 @message(248)
-class CheckSlices(RequestMessage[Acknowledged]):
-    """Ask a shard to check that its storage has the ``files`` of all slices of a run's checkpoint."""
+class RelayFile(RequestMessage[Acknowledged]):
+    """Move a pending file between a shard and the run's driver.
 
-    run: RunName
-    checkpoint: Folder
-    files: list[SliceFile]
-
-
-@message(249)
-class LoadSlices(RequestMessage[SlicesLeft]):
-    """Make a primary load ``slices`` from their ``files`` in a run's checkpoint, and replicate them.
-
-    Slices that have weights are skipped. Repeat the request until no slices are left.
+    A file that the shard reads is the body of this request, and one that it writes is the reply's body.
     """
 
     table: str
-    slices: list[SliceRef]
     checkpoint: Folder
-    files: list[SliceFile]
+    file: PendingFile
 
 
-@message(250)
-class ReadStoredWeights(RequestMessage[Acknowledged]):
-    """Ask a shard for the dense weights of a slice in a run's checkpoint, as a float32 body."""
+@message(249)
+class LoadSlices(RequestMessage[TransferStatus]):
+    """Make a primary load the ``slices`` of a run from their ``stored`` files, and replicate them.
 
-    run: RunName
-    checkpoint: Folder
-    index: Count
-    file: SliceFile
-
-
-@message(251)
-class DeleteCheckpoints(RequestMessage[Acknowledged]):
-    """Ask a shard to delete the stored slices that a run no longer needs; see `RunSlices.collect`.
-
-    ``abandoned`` names unfinished checkpoints that will never be committed, and are deleted too.
+    Slices that have weights are skipped. Repeat the request to keep waiting. `WriteSlices` describes
+    the other attributes.
     """
 
-    run: RunName
-    tenure: Count
-    step: Count
-    keep: list[tuple[Count, Count]]
-    abandoned: list[Folder]
+    table: str
+    checkpoint: Folder
+    folder: Folder
+    slices: list[SliceRef]
+    stored: list[StoredSlice]
+    path: StoragePath | None = None
+    known: tuple[PendingFile, ...] = ()

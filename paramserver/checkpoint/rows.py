@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -261,8 +262,22 @@ def dense_part(model: Path) -> Iterator[Path]:
             path.unlink()
 
 
+class RowBlocks(Protocol):
+    """A sparse table that can be read a few megabytes at a time, such as `MappedRows`."""
+
+    @property
+    def dim(self) -> int:
+        """The number of weights in a row."""
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+
+    def blocks(self) -> Iterator[RowBlock]:
+        """Yield all rows in the order of their keys."""
+
+
 def add_rows(
-    path: Path, tables: Mapping[str, RowBlock | MappedRows], target: Path | None = None
+    path: Path, tables: Mapping[str, RowBlock | RowBlocks], target: Path | None = None
 ) -> None:
     """Atomically add sparse tables to a model file, replacing those of the same names.
 
@@ -279,10 +294,10 @@ def add_rows(
     added: dict[str, TensorInfo] = {}
     shapes: dict[str, tuple[int, ...]] = {}
     for name, rows in tables.items():
-        shapes[name] = (len(rows), rows.dim) if isinstance(rows, MappedRows) else rows.values.shape
+        shapes[name] = rows.values.shape if isinstance(rows, RowBlock) else (len(rows), rows.dim)
         added |= row_tensors(name, *shapes[name])
     with extend_safetensors(path, target or path, added) as writer:
         for name, rows in tables.items():
             own = RowWriter(writer, name, *shapes[name])
-            for block in rows.blocks() if isinstance(rows, MappedRows) else (rows,):
+            for block in (rows,) if isinstance(rows, RowBlock) else rows.blocks():
                 own.append(block)

@@ -103,6 +103,11 @@ def view_tensors(content: bytes | mmap.mmap) -> Tensors:
     return {name: _view(content, info, spans[name][0]) for name, info in tensors.items()}
 
 
+def view_metadata(content: bytes) -> dict[str, str]:
+    """Return the metadata of a file that is known to be valid."""
+    return _decode_header(content)[0]
+
+
 def write_safetensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> None:
     """Atomically write the file that `encode_tensors` returns.
 

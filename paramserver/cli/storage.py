@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from typing import Annotated
 
 import typer
 
-from paramserver.checkpoint import init_storage
+from paramserver.checkpoint import (
+    CheckpointLog,
+    init_storage,
+    open_directory,
+    parse_location,
+    roll_back,
+)
 from paramserver.cli.console import print_result
 from paramserver.cli.options import Json
+from paramserver.errors import UserError
 
 Location = Annotated[
     str, typer.Argument(metavar="LOCATION", help="A folder, or a URL such as s3://BUCKET/PREFIX.")
@@ -30,3 +38,25 @@ def init(location: Location, json_: Json = False) -> None:
     document = {"location": storage.location, "id": storage.identity, "created": created}
     state = "is now" if created else "is already"
     print_result(document, [f"{storage.location} {state} storage {storage.identity}"], json_=json_)
+
+
+def rollback(location: Location, json_: Json = False) -> None:
+    """Let a table whose newest checkpoint is damaged go back to its newest intact checkpoint.
+
+    LOCATION is the table's folder, which the error about the damage names. The pushes since that
+    checkpoint are lost, but no file is deleted. Restart the cluster's shards afterwards.
+
+    Examples:
+        paramserver storage rollback /mnt/shared/paramserver/local/tables/weights-3-0a1b2c3d
+    """
+    try:
+        log = CheckpointLog(open_directory(parse_location(location)))
+    except ValueError as error:
+        raise UserError(str(error)) from None
+    manifest, damage = roll_back(log)
+    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(manifest.time))
+    outcome = f"table {manifest.table} goes back to its checkpoint of {taken}: restart the shards"
+    if not damage:
+        outcome = f"nothing changed: the newest checkpoint of table {manifest.table} is intact"
+    document = {"table": manifest.table, "time": manifest.time, "damage": damage}
+    print_result(document, [*damage, outcome], json_=json_)

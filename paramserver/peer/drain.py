@@ -39,7 +39,7 @@ from paramserver.base import (
     cancel_and_wait,
     pluralize,
 )
-from paramserver.checkpoint import DurableTables
+from paramserver.checkpoint import CheckpointService
 from paramserver.cluster import Chain, Coordinator, MapView, MemberInfo, RunEntry
 from paramserver.cluster.messages import DrainPeer, DrainStatus, Probe
 from paramserver.errors import NotReady, ParamserverError
@@ -81,7 +81,7 @@ class Drain:
     maps: MapExchange
     recovery_timeout: float
     hosts_coordinator: bool
-    durable: DurableTables | None = None
+    durable: CheckpointService | None = None
     _requested: asyncio.Event = field(default_factory=asyncio.Event, init=False)
     _role_has_left: bool = field(default=False, init=False)
 

@@ -19,7 +19,7 @@ from paramserver.base import (
     PeerId,
     root_cause,
 )
-from paramserver.checkpoint import Directory, DurableTables, Restorer
+from paramserver.checkpoint import CheckpointService, Directory, Restorer
 from paramserver.cluster import (
     WILDCARDS,
     ClusterMap,
@@ -160,7 +160,7 @@ class Peer:
         self._applier: Applier | None = None
         self._shard: Shard | None = None
         self._replicator: Replicator | None = None
-        self._durable: DurableTables | None = None
+        self._checkpoints: CheckpointService | None = None
         if shard:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
@@ -180,18 +180,17 @@ class Peer:
                 clock=clock,
             )
             self.requests.add(self._replicator.handlers)
-            if storage is not None:
-                self._durable = DurableTables(
-                    me,
-                    storage,
-                    self.store,
-                    self._applier,
-                    self.pool,
-                    self.view,
-                    self._leader_address,
-                    config.cluster,
-                )
-                self.requests.add(self._durable.handlers)
+            self._checkpoints = CheckpointService(
+                me,
+                storage,
+                self.store,
+                self._applier,
+                self.pool,
+                self.view,
+                self._leader_address,
+                config.cluster,
+            )
+            self.requests.add(self._checkpoints.handlers)
             self.requests.add(BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout).handlers)
         self.runs = SchedulerHost(
             me,
@@ -355,15 +354,15 @@ class Peer:
             maps,
             recovery_timeout=self.config.cluster.recovery_timeout,
             hosts_coordinator=self._hosts_coordinator,
-            durable=self._durable,
+            durable=self._checkpoints if self.storage is not None else None,
         )
         self.requests.add(collect_handlers(self._drain))
         yield self._drain.serve()
         yield from (one.run() for one in (self._applier, self._replicator) if one is not None)
-        if self._durable is not None:
+        if self._checkpoints is not None:
             self.requests.add(collect_handlers(maps))
-            self.health.sources.append(self._durable.problems)
-            yield self._durable.run()
+            self.health.sources.append(self._checkpoints.problems)
+            yield self._checkpoints.run()
         if self._role is not None:
             yield self._role.run(self)
 
@@ -423,7 +422,7 @@ class Peer:
             task=scope.task,
             run=scope.run,
             memory=self._shard_memory if self._shard is not None else None,
-            storage=self.storage.identity if self.storage and self._durable else None,
+            storage=self.storage.identity if self.storage and self._checkpoints else None,
             placement_group=self.config.cluster.placement_group,
         )
         await register(info, members)

@@ -10,7 +10,7 @@ which handles pulls and pushes, and then read `slice`.
     slice               one slice's versions of the weights, and its optimizer state
     applier, jobs       the queue that runs work in order, and the arithmetic that it runs
     dedup               the detection of retried pushes, and the fencing of evicted workers
-    snapshots, pinning  the state for a checkpoint: copied for a driver, or pinned for the storage
+    pinning, loading    the snapshot of a slice for a checkpoint, and the loading of one
     memory              the allocation and reuse of arrays
     dense/              updates of dense weights: BSP steps, and SSP and ASP pushes
     rows/               sparse tables
@@ -34,13 +34,14 @@ if TYPE_CHECKING:
         SliceCodec,
         fits_event_loop,
     )
+    from paramserver.shard.loading import load_rows, require_room
     from paramserver.shard.memory import allocate_resident
     from paramserver.shard.pinning import (
+        WEIGHTS_TENSOR,
         PinAtWork,
         PinWork,
         SliceSnapshot,
         load_snapshot,
-        weights_of,
     )
     from paramserver.shard.replication.replicator import ReplicationCounters, Replicator
     from paramserver.shard.rows.optimizers import warm_records
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from paramserver.shard.rows.scan import chunk_rows, read_pinned
     from paramserver.shard.service import Shard
     from paramserver.shard.slice import DEMOTED, Slice
-    from paramserver.shard.snapshots import load_rows, require_room
     from paramserver.shard.store import SliceStore
     from paramserver.shard.table import ShardTable
 else:

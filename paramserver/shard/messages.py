@@ -21,7 +21,6 @@ MAX_PULL_BYTES = 32 << 20
 """The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
 
 Name = Annotated[str, Field(max_length=MAX_NAME)]
-SnapshotId = Annotated[str, Field(max_length=400)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
 """A finite, non-negative number, such as a norm, a sum of squares or a sum of microbatch weights."""
@@ -93,16 +92,9 @@ class Subtree(NamedTuple):
     rows: RowCounts = ()
 
 
-class SnapshotVersion(NamedTuple):
-    """A slice's update count ``n`` and BSP ``step`` in a checkpoint."""
-
-    n: Count
-    step: Count
-
-
 @message(65)
 class InitializeReply:
-    """Reply to `Initialize` and `Restore`: the number of slices that the request initialized.
+    """Reply to `Initialize`: the number of slices that the request initialized.
 
     The request's other slices already had weights.
     """
@@ -318,45 +310,6 @@ class Evict(RequestMessage[EvictReply]):
     worker: Name
     incarnation: int
     slices: list[SliceRef]
-
-
-@message(75)
-class ReadSnapshotReply:
-    """Reply to `ReadSnapshot`: each slice's version. Body: all weights, then each state array.
-
-    If the long poll timed out, ``ready`` is False and the client should retry.
-    """
-
-    ready: bool
-    versions: list[SnapshotVersion]
-
-
-@message(74)
-class ReadSnapshot(RequestMessage[ReadSnapshotReply]):
-    """Request a consistent snapshot of the weights and optimizer state of slices.
-
-    If ``step`` is given, the snapshot is taken at the start of that BSP step, which must not have
-    passed. Otherwise it is taken immediately. If ``snapshot`` is given, the slices' rows are pinned
-    under that name; see `paramserver.shard.rows.snapshots`.
-    """
-
-    table: str
-    slices: list[SliceRef]
-    step: Count | None
-    snapshot: SnapshotId | None = None
-
-
-@message(76)
-class Restore(RequestMessage[InitializeReply]):
-    """Load a checkpoint into slices that have no weights yet. Body: as in `ReadSnapshotReply`.
-
-    In a table with rows, ``rows`` is the number of records that `LoadRows` has sent to each slice.
-    """
-
-    table: str
-    slices: list[SliceRef]
-    versions: list[SnapshotVersion]
-    rows: tuple[Count, ...] = ()
 
 
 @message(226)

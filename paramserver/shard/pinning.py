@@ -1,7 +1,7 @@
 """Pinned snapshots of slices, and the choice of the versions that form a table's checkpoint. No I/O.
 
 A slice's snapshot consists of named arrays, and of its rows if the table has sparse tables.
-`paramserver.checkpoint.tables` stores the arrays without interpreting them. Only this module knows
+`paramserver.checkpoint.slices` stores the arrays without interpreting them. Only this module knows
 that they are the weights and the optimizer state.
 """
 
@@ -16,12 +16,13 @@ import numpy.typing as npt
 
 from paramserver.errors import BadCheckpoint
 from paramserver.shard.jobs import Job
+from paramserver.shard.loading import restore
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.slice import Slice
-from paramserver.shard.snapshots import restore
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
 
+WEIGHTS_TENSOR = "weights"
 MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
 """Limits on the versions of each slice that a shard pins until a checkpoint chooses its version.
 
@@ -56,7 +57,9 @@ def pin_snapshot(slice_: Slice) -> SliceSnapshot:
             rows.release()
 
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
-    return SliceSnapshot(weights.n, weights.step, tensors, release, rows)
+    # With a solver, a step ends when its gradient is stored, and the weights change only afterwards.
+    step = max(weights.step, slice_.vectors.closed_steps)
+    return SliceSnapshot(weights.n, step, tensors, release, rows)
 
 
 def load_snapshot(
@@ -68,9 +71,10 @@ def load_snapshot(
 
     Raises:
         BadCheckpoint: The tensors do not match the slice.
-        NonFinite, OutOfMemory, Rejected: See `paramserver.shard.snapshots.restore`.
+        NonFinite, OutOfMemory, Rejected: See `paramserver.shard.loading.restore`.
     """
-    names = _tensor_names(state_count(table.optimizer.name))
+    is_warm_start = not snapshot.updates and len(snapshot.tensors) == 1  # the state starts at zero
+    names = _tensor_names(0 if is_warm_start else state_count(table.optimizer.name))
     found = {name: (array.dtype, array.shape) for name, array in snapshot.tensors.items()}
     if found != dict.fromkeys(names, (np.dtype(np.float32), (slice_.size,))):
         raise BadCheckpoint(f"the stored arrays of slice {slice_.name} do not match its table")
@@ -79,16 +83,8 @@ def load_snapshot(
     restore(table, [slice_], values, [(snapshot.updates, snapshot.step)])
 
 
-def weights_of(snapshot: SliceSnapshot) -> npt.NDArray[Any]:
-    """Return a snapshot's dense weights; raise `BadCheckpoint` if it has none."""
-    (name,) = _tensor_names(0)
-    if name not in snapshot.tensors:
-        raise BadCheckpoint("the stored slice has no weights")
-    return snapshot.tensors[name]
-
-
 def _tensor_names(states: int) -> list[str]:
-    return ["weights", *(f"state.{index}" for index in range(states))]
+    return [WEIGHTS_TENSOR, *(f"state.{index}" for index in range(states))]
 
 
 class PinWork(Work):
@@ -114,7 +110,7 @@ class PinWork(Work):
         on_change: Called when a later version was pinned.
 
     Attributes:
-        first: The update count of each slice when the work ran.
+        first: The update count and the step of each slice when the work ran.
         changes: The number of later versions pinned so far.
     """
 
@@ -123,7 +119,7 @@ class PinWork(Work):
     ) -> None:
         super().__init__(table, slices)
         self.slices = slices
-        self.first: list[int] = []
+        self.first: list[tuple[int, int]] = []
         self.changes = 0
         self._on_change = on_change
         self._kept: dict[int, list[SliceSnapshot]] = {}  # by slice index, oldest first
@@ -143,12 +139,12 @@ class PinWork(Work):
         if self._stopped:
             return
         snapshots = [pin_snapshot(slice_) for slice_ in self.slices]
-        self.first = [snapshot.updates for snapshot in snapshots]
+        self.first = [(snapshot.updates, snapshot.step) for snapshot in snapshots]
         size = sum(array.nbytes for snapshot in snapshots for array in snapshot.tensors.values())
         self._max_versions = min(max(VERSIONS_BYTES // max(size, 1), MIN_VERSIONS), MAX_VERSIONS)
         for slice_, snapshot in zip(self.slices, snapshots, strict=True):
             self._kept[slice_.index] = [snapshot]
-            slice_.on_publish = self._follow
+            slice_.on_publish.append(self._follow)
 
     def _follow(self, slice_: Slice) -> None:
         kept = self._kept[slice_.index]
@@ -192,8 +188,8 @@ class PinWork(Work):
         """Stop pinning new versions of the slices. The versions that are pinned stay pinned."""
         self._stopped = True
         for slice_ in self.slices:
-            if slice_.on_publish == self._follow:
-                slice_.on_publish = None
+            if self._follow in slice_.on_publish:
+                slice_.on_publish.remove(self._follow)
 
     def take(self, slice_: Slice) -> SliceSnapshot:
         """Return the pinned version that `choose` selected for a slice. Call `stop` first.
@@ -232,9 +228,9 @@ class PinAtWork(PinWork):
         """Pin the slices that have reached the count, and subscribe to the updates of the others."""
         if self._stopped:
             return
-        self.first = [slice_.n for slice_ in self.slices]
+        self.first = self.versions
         for slice_ in self.slices:
-            slice_.on_publish = self._follow
+            slice_.on_publish.append(self._follow)
             self._follow(slice_)
 
     def _follow(self, slice_: Slice) -> None:
@@ -250,7 +246,7 @@ class PinAtWork(PinWork):
         return [slice_ for slice_ in self.slices if slice_.index not in self._kept]
 
     @property
-    def updates(self) -> list[int]:
-        """The update count of each slice's pinned version, or its current count if none is pinned."""
-        kept = self._kept
-        return [kept[s.index][0].updates if s.index in kept else s.n for s in self.slices]
+    def versions(self) -> list[tuple[int, int]]:
+        """The update count and the step of each slice: as pinned, or else as they are now."""
+        pinned = {index: (one.updates, one.step) for index, (one,) in self._kept.items()}
+        return [pinned.get(slice_.index, (slice_.n, slice_.step)) for slice_ in self.slices]

@@ -9,11 +9,9 @@ from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.messages import (
     PullReply,
     PushReply,
-    ReadSnapshotReply,
     SliceVersion,
-    SnapshotVersion,
 )
-from paramserver.shard.slice import Slice, SliceCopy
+from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 
 
@@ -105,11 +103,3 @@ def push_reply(push: SequencedPush, *, committed: bool) -> Response:
     The staleness covers only the slices that had not applied the push before.
     """
     return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
-
-
-def snapshot_reply(snapshots: Sequence[SliceCopy], *, ready: bool) -> Response:
-    """Build a reply with the weights of all slices, followed by each optimizer state array."""
-    arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
-    body = [array.data.cast("B") for group in arrays for array in group]
-    versions = [SnapshotVersion(s.n, s.step) for s in snapshots]
-    return Response(ReadSnapshotReply(ready, versions), body)

@@ -9,9 +9,9 @@ from functools import partial
 
 import numpy as np
 
-from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, precise_clock, report_interval
+from paramserver.base import Floats, PeerId, precise_clock, report_interval
 from paramserver.cluster import ClusterMap, positions_of, table_bytes
-from paramserver.config import Rows, read_blocks, shadow_bytes
+from paramserver.config import Rows, shadow_bytes
 from paramserver.errors import (
     BadMessage,
     NonFinite,
@@ -29,7 +29,7 @@ from paramserver.rpc import (
     handles,
     size_class,
 )
-from paramserver.shard import replies, snapshots
+from paramserver.shard import loading, replies
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly
@@ -49,8 +49,6 @@ from paramserver.shard.messages import (
     PushReply,
     PushSums,
     PushSumsReply,
-    ReadSnapshot,
-    Restore,
     RoundRules,
     SliceRef,
 )
@@ -63,15 +61,12 @@ from paramserver.shard.rounds.state import (
     require_rounds,
 )
 from paramserver.shard.rows import requests as row_requests
-from paramserver.shard.rows.messages import LoadRows, LoadRowsReply
-from paramserver.shard.rows.snapshots import UNPIN_TIMEOUTS, RowSnapshotService
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable, TableReplication, require_writable
 from paramserver.shard.vectors.messages import CombineVectors, ComputeReply
 from paramserver.shard.vectors.operations import ComputeWork
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
-from paramserver_kernels.optimizer import state_count
 
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
@@ -100,7 +95,6 @@ class Shard:
         self._store = store
         self._wait = wait
         self._bodies = HeldBodies()
-        self._pinned = RowSnapshotService(UNPIN_TIMEOUTS * wait / LONG_POLL_FRACTION)
         applier.published.subscribe(self._apply_unblocked_steps)
 
     def __repr__(self) -> str:
@@ -109,7 +103,7 @@ class Shard:
     @property
     def handlers(self) -> dict[type, Handler]:
         """This service's request handlers by message type."""
-        return collect_handlers(self) | self._pinned.handlers
+        return collect_handlers(self)
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
         """Serve exactly the slices whose primary is this peer in ``cluster_map``.
@@ -136,7 +130,6 @@ class Shard:
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
-        self._pinned.retain({(name, entry.attempt) for name, entry in cluster_map.tables.items()})
         if any(entry.spec.rows or entry.spec.compression for entry in cluster_map.tables.values()):
             self._store.memory.dense = sum(
                 table_bytes(entry.spec, entry.replicas)
@@ -615,7 +608,7 @@ class Shard:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         table.raise_if_restoring(slices)
-        count = snapshots.initialize(table, slices, self._body(request, slices))
+        count = loading.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
         return self._after_commit(request, table, slices, lambda: Response(InitializeReply(count)))
 
@@ -634,80 +627,6 @@ class Shard:
             return Response(ComputeReply(work.dots), [a.data.cast("B") for a in work.output])
 
         return await await_response(self._after_commit(request, table, slices, reply))
-
-    # Checkpoints
-
-    @handles(ReadSnapshot)
-    async def _read_snapshot(self, request: Request[ReadSnapshot]) -> Response:
-        message = request.message
-        table, slices = self._find(request, message.table, message.slices)
-        work = snapshots.SnapshotWork(
-            table, slices, message.step, rows=message.snapshot is not None
-        )
-        pending = work.snapshots
-
-        def done() -> bool:
-            table.raise_if_moved(slices)
-            return all(snapshot.done for snapshot in pending)
-
-        def reply(ready: bool) -> Response:
-            if ready and message.snapshot is not None:
-                rows = {
-                    s.index: one.rows for s, one in zip(slices, pending, strict=True) if one.rows
-                }
-                self._pinned.hold(message.snapshot, (table.name, table.attempt), rows)
-                for snapshot in pending:
-                    snapshot.rows = None
-            return replies.snapshot_reply(pending if ready else (), ready=ready)
-
-        try:
-            if work.has_job:
-                self._applier.submit(work)  # not awaited: it may queue behind a stalled step
-            return await self._long_poll(
-                request,
-                table,
-                done,
-                lambda ready: self._after_commit(request, table, slices, partial(reply, ready)),
-            )
-        finally:
-            work.cancel()
-
-    @handles(LoadRows)
-    def _load_rows(self, request: Request[LoadRows]) -> Response:
-        message = request.message
-        table, (slice_,) = self._find(request, message.table, [message.slice])
-        if slice_.rows is None or message.store >= len(slice_.rows.stores):
-            raise BadMessage(
-                f"table {table.name!r} has no store of rows with index {message.store}"
-            )
-        table.raise_if_restoring([slice_])
-        if slice_.current is not None:
-            return Response(LoadRowsReply(None))
-        store = slice_.rows.stores[message.store]
-        if message.offset == len(store):
-            (block,) = read_blocks(request.body, [(message.rows, store.width)])
-            snapshots.require_room(table, slice_.rows, message.rows * store.row_bytes)
-            snapshots.load_rows(table, slice_.index, slice_.rows, message.store, block)
-        return Response(LoadRowsReply(len(store)))
-
-    @handles(Restore)
-    def _restore(self, request: Request[Restore]) -> HandlerResult:
-        message = request.message
-        table, slices = self._find(request, message.table, message.slices)
-        arrays = 1 + state_count(table.optimizer.name)
-        size = sum(slice_.size for slice_ in slices)
-        if len(request.body) != size * arrays * 4 or len(message.versions) != len(slices):
-            raise BadMessage(
-                f"the body has {len(request.body)} bytes and {len(message.versions)} versions, for "
-                f"{len(slices)} slices of {size} elements with {arrays - 1} states"
-            )
-        if len(message.rows) not in (0, len(slices)):
-            raise BadMessage(f"{len(message.rows)} counts of rows for {len(slices)} slices")
-        snapshots.require_rows(slices, message.rows)
-        values = np.frombuffer(request.body, dtype=np.float32).reshape(arrays, size)
-        count = snapshots.restore(table, slices, values, message.versions)
-        self._applier.published.notify()
-        return self._after_commit(request, table, slices, lambda: Response(InitializeReply(count)))
 
     @handles(Evict)
     def _evict(self, request: Request[Evict]) -> HandlerResult:

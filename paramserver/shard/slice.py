@@ -9,10 +9,9 @@ from dataclasses import dataclass, field
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
-from paramserver.shard.jobs import Copy
 from paramserver.shard.memory import BufferPool
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate
-from paramserver.shard.rows.partition import RowPartition, RowSnapshot
+from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.vectors.store import Vectors
 
 RETAINED_STEPS = 2
@@ -60,27 +59,6 @@ class Weights:
 
     def __repr__(self) -> str:
         return f"<Weights n={self.n} step={self.step} of {self.array.size}, {self.pins} pins>"
-
-
-@dataclass(slots=True)
-class SliceCopy:
-    """A copy of a slice for a checkpoint.
-
-    Attributes:
-        step: The BSP step at whose start the snapshot is taken.
-        arrays: The weights, followed by the optimizer state.
-        n: The number of updates applied.
-        done: True once the arrays are filled.
-        wants_rows: True if the slice's rows are to be pinned when the arrays are filled.
-        rows: The pinned rows, until `RowSnapshotService` takes ownership of them.
-    """
-
-    step: int
-    arrays: tuple[Floats, ...]
-    n: int = 0
-    done: bool = False
-    wants_rows: bool = False
-    rows: RowSnapshot | None = None
 
 
 @dataclass(slots=True)
@@ -150,7 +128,7 @@ class Slice:
         shadows: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
-        on_publish: Called after each update, while a checkpoint chooses its version.
+        on_publish: The checkpoints in progress subscribe here, to be called after each update.
     """
 
     def __init__(
@@ -185,10 +163,9 @@ class Slice:
         self.past_rounds: tuple[int, ...] = ()
         self.shadows: SliceShadows | None = None
         self.bounded = False
-        self.on_publish: Callable[[Slice], None] | None = None
+        self.on_publish: list[Callable[[Slice], None]] = []
         self._state_pins = 0
         self._previous: list[Weights] = []  # of the previous BSP steps, newest first
-        self._snapshot_request: SliceCopy | None = None
         self._buffers = buffers
 
     def __repr__(self) -> str:
@@ -275,8 +252,8 @@ class Slice:
         if not self.replicated:
             self.commit(self.current)
             self.trim_rows(0)
-        if self.on_publish is not None:
-            self.on_publish(self)
+        for subscriber in self.on_publish:
+            subscriber(self)
 
     def commit(self, version: Weights) -> None:
         """Make ``version`` the weights that readers see."""
@@ -375,39 +352,3 @@ class Slice:
         version.retired = True
         if not version.pins:
             self._buffers.release(version.array)
-
-    # Snapshots
-
-    def request_snapshot(self, snapshot: SliceCopy) -> None:
-        """Arrange for ``snapshot`` to be filled when the slice reaches the snapshot's BSP step.
-
-        This replaces any earlier request.
-        """
-        self._snapshot_request = snapshot
-
-    def cancel_snapshot(self, snapshot: SliceCopy) -> None:
-        """Cancel the request for ``snapshot`` if it is still pending, and unpin its rows."""
-        if self._snapshot_request is snapshot:
-            self._snapshot_request = None
-        snapshot.wants_rows = False  # the job that fills it may be running
-        if snapshot.rows is not None:
-            snapshot.rows.release()
-
-    def complete_snapshot(self, snapshot: SliceCopy) -> None:
-        """Record that the current weights have been copied into ``snapshot``.
-
-        If the snapshot is to include the sparse tables, this also pins the slice's rows.
-        """
-        snapshot.n, snapshot.done = self.n, True
-        if snapshot.wants_rows and self.rows is not None:
-            snapshot.rows = self.rows.pin()
-
-    def requested_snapshot(self) -> SliceCopy | None:
-        """Return the snapshot requested for the start of the next step, if any."""
-        snapshot = self._snapshot_request
-        return snapshot if snapshot is not None and snapshot.step == self.step + 1 else None
-
-    def snapshot_ops(self, snapshot: SliceCopy, weights: Floats | None = None) -> list[Copy]:
-        """Return operations that copy ``weights`` (default: current) and the state to a snapshot."""
-        source = self.weights.array if weights is None else weights
-        return [*map(Copy, (source, *self.state), snapshot.arrays)]

@@ -23,25 +23,30 @@ if TYPE_CHECKING:
     from paramserver.training.detached.client import StoredRuns, connect_stored_runs
     from paramserver.training.detached.host import DriverHost
     from paramserver.training.detached.stored import (
+        CHECKPOINT_PREFIX,
+        MANIFEST_FILE,
         RunState,
         StoredRun,
         Submission,
         already_training,
         parse,
     )
-    from paramserver.training.detached.writer import LOG_FILE, RunWriter, StoredDriver
-    from paramserver.training.driver.best_model import BEST_FILE, link, read_validation
+    from paramserver.training.detached.writer import (
+        LOG_FILE,
+        RunWriter,
+        StoredDriver,
+        adopt_checkpoint,
+    )
+    from paramserver.training.driver.best_model import link, read_validation
     from paramserver.training.driver.directory import (
         LOCK_FILE,
         RUNS,
         RunDirectory,
         is_locked,
-        owning_directory,
-        run_directory,
     )
     from paramserver.training.driver.driver import Driver, StateListener, missing_peers
     from paramserver.training.driver.ownership import discard, read_submitted, withdraw
-    from paramserver.training.driver.plan import Plan, Resume, needs_storage, new_run_name
+    from paramserver.training.driver.plan import Plan, Resume, new_run_name
     from paramserver.training.driver.restarts import drive
     from paramserver.training.events import (
         EVENTS_FILE,

@@ -3,7 +3,7 @@
 The driver and the worker loop see a model as one flat float32 vector, and a dataset as a number of
 examples. A kind of model plugs in by implementing three protocols:
 
-- `Task`, on the driver: describes the run, and saves and loads model files. If the run has sparse
+- `Task`, on the driver: describes the run, and saves model files. If the run has sparse
   tables, it may also be a `SparseTask`.
 - `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
 - `Compute`, on each worker: computes gradients and evaluates. If the run has sparse tables, it is
@@ -390,7 +390,7 @@ class RunSolver(Protocol):
         """Await ``save`` after the next iteration, while the solver's state is consistent."""
 
     def write_state(self, directory: Path) -> None:
-        """Write the solver's own state into a checkpoint directory."""
+        """Write the solver's state as files in ``directory``, which become part of a checkpoint."""
 
 
 class Task(Protocol):
@@ -427,18 +427,10 @@ class Task(Protocol):
             NotReady: The file cannot be written, for example because the disk is full.
         """
 
-    def load(self, path: Path) -> Floats:
-        """Return the weights, shape [table size], of a file written by `save`.
-
-        Raises:
-            BadCheckpoint: The file is corrupt or holds a different model.
-        """
-
     def has_diverged(self, weights: Floats) -> bool:
         """Return True if ``weights`` have diverged and must not replace a good checkpoint.
 
-        If the shards write the checkpoint, this is called only for a table with at most
-        `MAX_PROBED_PARAMETERS` weights.
+        This is called only for a table with at most `MAX_PROBED_PARAMETERS` weights.
         """
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:

@@ -15,11 +15,11 @@ from nodes.builtin.models.file import MODEL_FILE, map_rows
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from paramserver.base import Floats, echo
-from paramserver.checkpoint import MappedRows, add_rows, dense_part
+from paramserver.checkpoint import BEST_FILE, MappedRows, add_rows, dense_part
 from paramserver.config import Ids
 from paramserver.errors import ParamserverError
 from paramserver.scheduler import EVAL_RANGE_SIZE
-from paramserver.training import BEST_FILE, Result, read_validation
+from paramserver.training import Result, read_validation
 from paramserver_kernels.factory import open_engine
 
 

@@ -6,14 +6,12 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import read_model, read_tabular_schema
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
@@ -22,15 +20,13 @@ from nodes.builtin.recipe.loading import (
 )
 from nodes.run import SAVED_DATA_FILES, load_resume, restore_settings, stored_settings
 from paramserver.checkpoint import (
-    MANIFEST,
-    MODEL_FILE,
     MODEL_INFO_FILE,
     Checkpoint,
     ObjectUrl,
     parse_location,
 )
 from paramserver.errors import BadCheckpoint, ConfigurationError
-from paramserver.training import Plan, owning_directory
+from paramserver.training import Plan
 
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
@@ -39,13 +35,12 @@ DERIVED_FIELDS = (
 """Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
 
 
-def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) -> Plan[RecipeTask]:
+def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTask]:
     """Return a plan that resumes from a checkpoint, after checking that it matches the recipe.
 
     Args:
         checkpoint: The checkpoint to resume from.
         plan: The plan for the recipe that `recipe_of` returned.
-        output: The directory in which the run continues.
 
     Raises:
         BadCheckpoint: The checkpoint is corrupt, or belongs to a different model or dataset.
@@ -69,9 +64,9 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
     for key in DERIVED_FIELDS:
         if getattr(expected, key) != getattr(spec, key):
             raise BadCheckpoint(
-                f"{where}: {MANIFEST} is corrupt: its {key} does not match its recipe and data"
+                f"{where}: its manifest is corrupt: its {key} does not match its recipe and data"
             )
-    resume = load_resume(checkpoint, task, output, saved, task.recipe)
+    resume = load_resume(checkpoint, saved, task.recipe)
     # Otherwise keep the checkpoint's, which `paramserver runs set` may have changed.
     if task.recipe.train.batch_size != saved.train.batch_size:
         resume = replace(resume, batch_size=task.recipe.train.batch_size)
@@ -82,15 +77,11 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
 
 
 def _schema(checkpoint: Checkpoint) -> Schema:
-    if checkpoint.stored is None:
-        return read_model(checkpoint.directory / MODEL_FILE).schema
-    return Manifest.from_bytes((checkpoint.directory / MODEL_INFO_FILE).read_bytes()).data_schema
+    return Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
 
 
 def tabular_schema(checkpoint: Checkpoint) -> Schema | None:
     """Return the schema of a checkpoint's model if that is trained on tabular data, otherwise None."""
-    if checkpoint.stored is None:
-        return read_tabular_schema(checkpoint.directory / MODEL_FILE)
     schema = _schema(checkpoint)
     return schema if schema.tabular is not None else None
 
@@ -115,7 +106,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)
-    check_momentum_is_used(loaded, str(checkpoint.directory / MANIFEST))
+    check_momentum_is_used(loaded, f"checkpoint {checkpoint.directory}")
     recipe = loaded.config
     resized = recipe.train.batch_size != stored["train"]["batch_size"]
     if resized and recipe.pretrain.method is not None:
@@ -143,11 +134,11 @@ def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[st
 
     This concerns only the files in that directory to which in-memory training data was saved.
     """
-    home, moved = owning_directory(checkpoint), dict(data)
+    home, moved = checkpoint.home, dict(data)
     for key in SOURCE_KEYS:
         path = parse_location(data[key] or "")
         lost = not isinstance(path, ObjectUrl) and not os.path.exists(path)
-        if lost and path.name in SAVED_DATA_FILES and home and (home / path.name).is_file():
+        if lost and path.name in SAVED_DATA_FILES and (home / path.name).is_file():
             moved[key] = str((home / path.name).absolute())
     return moved
 
@@ -159,7 +150,7 @@ def stored_recipe(checkpoint: Checkpoint) -> Recipe:
         BadCheckpoint: It has none, or a corrupt one.
     """
     if checkpoint.spec.runs_script:
-        home = shlex.quote(str(owning_directory(checkpoint) or checkpoint.directory))
+        home = shlex.quote(str(checkpoint.home))
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory} is a script's: use "
             f"`paramserver run --resume {home} SCRIPT ARGS`"

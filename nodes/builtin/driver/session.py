@@ -176,7 +176,7 @@ class TrainingSession(Session[RecipeTask]):
             notes.append(warm_start(model, recipe.model.weights, weights, dataset.schema))
             plan = replace(plan, weights=weights, rows=matching_rows(model, recipe.model.weights))
         if checkpoint is not None:
-            plan = resume_plan(checkpoint, plan, self.directory)
+            plan = resume_plan(checkpoint, plan)
             notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)
         if info is not None:
             result.device = info.label
@@ -205,10 +205,7 @@ class TrainingSession(Session[RecipeTask]):
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
-        from nodes.builtin.driver.detached.submitting import (  # slow
-            standing_by,
-            submitted_checkpoint,
-        )
+        from nodes.builtin.driver.detached.submitting import standing_by  # slow to import
         from nodes.run import LaunchedPeers, existing_cluster, new_cluster
 
         recipe, launch = plan.task.recipe, self._launched
@@ -218,8 +215,6 @@ class TrainingSession(Session[RecipeTask]):
                 async with peers.running(self.result):
                     await self._drive(plan, recipe, peer, stream, peers)
         else:
-            if (submitted := submitted_checkpoint(plan)) is not None:
-                plan = replace(plan, inheritable=lambda: [submitted])
             async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
                 await self._drive(plan, recipe, peer, stream)
 

@@ -207,7 +207,7 @@ class RecipeTask:
         write_model(path, weights, self.model, self.dataset.schema, recipe, metadata)
 
     def load(self, path: Path) -> Floats:
-        """Return the weights of a model file with this task's layers; see `Task.load`."""
+        """Return the weights of a model file with this task's layers."""
         try:
             saved = read_model(path)
         except ModelError as error:

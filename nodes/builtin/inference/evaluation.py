@@ -186,27 +186,13 @@ def _in_run_directory(data: Path | None, model: Path) -> bool:
 
 
 def _data_paths(model: Path) -> dict[str, object]:
-    """Return the data paths of a model's run, from the result or manifest next to the model."""
-    from paramserver.checkpoint import MANIFEST  # slow to import
-
-    for name, keys in ((RESULT_FILE, ("settings",)), (MANIFEST, ("spec", "recipe"))):
-        try:
-            with _open_beside(model, name) as file:
-                document = json.loads(file.read(MAX_DOCUMENT_BYTES))
-            for key in (*keys, "data"):
-                document = document[key]
-            paths = {key: document[key] for key in PATH_KEYS if document.get(key) is not None}
-            return {key: _uploaded_data(model, path) or path for key, path in paths.items()}
-        except (
-            UserError,
-            OSError,
-            ValueError,
-            RecursionError,
-            LookupError,
-            TypeError,
-            AttributeError,
-        ):
-            continue
+    """Return the data paths of a model's run, from the result file next to the model."""
+    corrupt = ValueError, RecursionError, LookupError, TypeError, AttributeError
+    with contextlib.suppress(UserError, OSError, *corrupt):
+        with _open_beside(model, RESULT_FILE) as file:
+            data = json.loads(file.read(MAX_DOCUMENT_BYTES))["settings"]["data"]
+        paths = {key: data[key] for key in PATH_KEYS if data.get(key) is not None}
+        return {key: _uploaded_data(model, path) or path for key, path in paths.items()}
     return {}
 
 
@@ -229,13 +215,7 @@ def _uploaded_data(model: Path, data: str) -> str | None:
 
     Only the files in which a run saved its in-memory training data are considered.
     """
-    from paramserver.checkpoint import (
-        read_index,  # slow to import
-        run_url,
-    )
-
     if not isinstance(model, ObjectUrl) or (name := Path(data).name) not in SAVED_DATA_FILES:
         return None
-    run = run_url(model.parent)
-    index = read_index(Bucket(run.bucket), run)
-    return str(run / name) if index is not None and name in index.files else None
+    url = model.with_name(name)
+    return str(url) if Bucket(url.bucket).head(url.key) is not None else None

@@ -18,12 +18,12 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.records import Trial, is_compared
 from nodes.run import SessionRun, record_outcome
 from paramserver.base import redirect_echo
-from paramserver.checkpoint import CHECKPOINTS_DIR, load_latest
+from paramserver.checkpoint import BEST_FILE, CHECKPOINTS_DIR, load_latest
 from paramserver.errors import BadCheckpoint, ParamserverError, TryAgain, UserError
 from paramserver.monitor import ProgressDisplay
 from paramserver.peer import partition_cores
 from paramserver.scheduler import RunDocument
-from paramserver.training import BEST_FILE, Event, Result, new_run_name, read_validation
+from paramserver.training import Event, Result, new_run_name, read_validation
 
 TRIALS_DIR = "trials"
 
@@ -101,7 +101,7 @@ class Attempt(ProgressDisplay):
     def __post_init__(self) -> None:
         trial, recipe, directory = self.trial, self.recipe, self.directory
         try:
-            checkpoint = load_latest(directory, lambda _: None)
+            checkpoint = load_latest(directory)
         except BadCheckpoint:
             checkpoint = None
             delete_weights(directory)

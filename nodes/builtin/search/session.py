@@ -27,11 +27,11 @@ from nodes.builtin.search.variants import (
 )
 from nodes.run import count_options, parse_path, resume_options, with_peer_per_gpu
 from paramserver.base import echo, import_optional, pluralize, write_atomic
-from paramserver.checkpoint import ObjectUrl
+from paramserver.checkpoint import BEST_FILE, ObjectUrl
 from paramserver.cli import Interrupted
 from paramserver.config import to_toml
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.training import BEST_FILE, RESULT_FILE, RUNS, RunDirectory, link, new_run_name
+from paramserver.training import RESULT_FILE, RUNS, RunDirectory, link, new_run_name
 from paramserver_kernels.errors import KernelError
 
 BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE = "best.toml", "trials.csv", "search.png"

@@ -97,8 +97,7 @@ def download(
 ) -> None:
     """Copy a detached run's directory from the cluster, and print its path.
 
-    A run that has not ended has no model yet, and the weights of its periodic checkpoints stay in
-    the cluster's storage.
+    A run that has not ended has no model yet. Its newest checkpoint is copied in either case.
 
     Examples:
         paramserver runs download NAME --join 127.0.0.1:7000

@@ -130,7 +130,7 @@ def _local_row(path: Path) -> dict[str, Any]:
     running = is_locked(path)
     outcome = _outcome(path, running)
     recipe = _recipe(path)
-    resumes = not running and outcome.status != "done" and any(path.glob(f"{CHECKPOINTS_DIR}/*"))
+    resumes = not running and outcome.status != "done" and bool(read_checkpoint_spec(path))
     command = f"paramserver train --resume {shlex.quote(str(path))}" if resumes else None
     if command is not None and recipe.get(AUTH_KEY):  # a checkpoint has no credentials
         command += f" --set {AUTH_FILE}=FILE"

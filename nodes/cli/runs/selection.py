@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
@@ -12,7 +11,7 @@ import typer
 
 from nodes.run import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base import open_file, run_loop
-from paramserver.checkpoint import CHECKPOINTS_DIR, MANIFEST, MAX_MANIFEST_BYTES
+from paramserver.checkpoint import newest_manifest
 from paramserver.cli import (
     ClusterOptions,
     ClusterTarget,
@@ -23,7 +22,7 @@ from paramserver.cli import (
 from paramserver.client import Operator
 from paramserver.cluster import Document, is_name
 from paramserver.config import RunSpec
-from paramserver.errors import UserError
+from paramserver.errors import ParamserverError, UserError
 from paramserver.training import RUNS, RunState, StoredRuns, connect_stored_runs, read_submitted
 
 T = TypeVar("T")
@@ -103,11 +102,10 @@ def _recipe_run(directory: Path) -> str:
 
 
 def read_checkpoint_spec(directory: Path) -> dict[str, object]:
-    """Return the run's specification from any checkpoint in its directory; empty if none has it."""
-    for manifest in directory.glob(f"{CHECKPOINTS_DIR}/*/{MANIFEST}"):
-        corrupt = ValueError, RecursionError, LookupError, TypeError
-        with contextlib.suppress(OSError, *corrupt), open_file(manifest) as file:
-            return dict(json.loads(file.read(MAX_MANIFEST_BYTES))["spec"])
+    """Return the run's name and kind of task from a checkpoint in its directory; empty without one."""
+    with contextlib.suppress(OSError, ParamserverError):
+        if (manifest := newest_manifest(directory)) is not None and manifest.run is not None:
+            return {"name": manifest.run.spec.name, "task": manifest.run.spec.task}
     return {}
 
 

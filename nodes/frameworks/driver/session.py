@@ -33,7 +33,6 @@ from nodes.run import (
     resume_options,
 )
 from paramserver.base import cancel_and_wait, echo, pluralize
-from paramserver.checkpoint import MANIFEST
 from paramserver.config import TlsConfig, is_loopback, split_address, to_options
 from paramserver.errors import BadCheckpoint, InvalidDocument, ParamserverError, TryAgain, UserError
 from paramserver.monitor import RunPage
@@ -105,14 +104,16 @@ class ScriptSession(Session[ScriptTask]):
         try:
             saved = description_of(spec)
         except InvalidDocument as error:
-            raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: {error}") from None
+            raise BadCheckpoint(f"{where}: its manifest is corrupt: {error}") from None
         expected = ScriptTask(saved, self._config).spec(spec.name, 1, None)
         sizes = [
             (one.mode, one.table.size, one.table.state, one.examples, one.validation_examples)
             for one in (spec, expected)
         ]
         if sizes[0] != sizes[1]:
-            raise BadCheckpoint(f"{where}: {MANIFEST} is corrupt: its sizes contradict each other")
+            raise BadCheckpoint(
+                f"{where}: its manifest is corrupt: its sizes contradict each other"
+            )
         return saved
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
@@ -186,9 +187,7 @@ class ScriptSession(Session[ScriptTask]):
         )
         if checkpoint is not None:
             stored = stored_script_config(checkpoint)
-            resume = await asyncio.to_thread(
-                load_resume, checkpoint, task, self.directory, stored, config
-            )
+            resume = load_resume(checkpoint, stored, config)
             local = config.launch.on == "local" and not self._joined
             for note in describe_changes(stored, config, local=local):
                 echo(note)

@@ -1,10 +1,8 @@
-"""The checkpoints of runs, which the driver writes into the run's directory.
+"""The checkpoints of runs, which are a table's checkpoints with the scheduler's state added.
 
-Slices that the shards write to ``cluster.storage`` are handled by `paramserver.checkpoint.tables`.
-
-- `files` defines the format on disk, and writes it atomically. Start reading there.
-- `checkpointer` takes a consistent snapshot of the scheduler and the shards while the run trains.
-- `snapshots` transfers the dense weights and the optimizer state from and to the shards.
-- `row_transfer` does the same for sparse tables, and `row_state` writes their rows to files.
-- `remote` copies a run's directory to an object store.
+- `saved` finds the checkpoint that a run resumes from, and falls back if it is damaged. Start there.
+- `run_log` commits a driver's checkpoints, and copies a checkpoint from one run directory to another.
+- `checkpointer` takes consistent snapshots while the run trains, and restores them.
+- `export` assembles a model file from a snapshot or from a checkpoint.
+- `warm_start` presents the weights of a model as the slices of a checkpoint.
 """

@@ -1,317 +1,271 @@
-"""Takes consistent snapshots of a run while it trains, and writes them off the event loop."""
+"""The driver's side of a run's checkpoints: it writes them, restores them, and exports models.
+
+If the run's directory lies in the cluster's storage, the shards write and read the slices themselves,
+in parallel. Otherwise the same files pass through the driver; see
+`paramserver.checkpoint.slices.relay`. A shard that fails to use the storage also gets the driver's
+help, so one lost mount stops no run.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+import contextlib
+import itertools
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
 
-import numpy as np
-import numpy.typing as npt
-
-from paramserver.base import Floats, gather_or_cancel
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.checkpoint.runs.files import (
-    MODEL_FILE,
-    STATE_FILE,
-    WRITE_ERRORS,
-    Checkpoint,
-    PartialCheckpoint,
-    write,
+from paramserver.base import Floats
+from paramserver.checkpoint.calls import THREADS, StorageCalls
+from paramserver.checkpoint.log import MIN_KEPT
+from paramserver.checkpoint.manifest import Manifest, SavedRun
+from paramserver.checkpoint.messages import (
+    LoadSlices,
+    PendingFile,
+    RelayFile,
+    SliceFile,
+    StoragePath,
+    StoredSlice,
+    TransferStatus,
+    WriteSlices,
 )
-from paramserver.checkpoint.runs.row_state import warm_rows, write_rows
-from paramserver.checkpoint.runs.row_transfer import PinnedRows, RowSource
-from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
+from paramserver.checkpoint.rows import MappedRows
+from paramserver.checkpoint.runs.export import ModelExport
+from paramserver.checkpoint.runs.run_log import RunLog
+from paramserver.checkpoint.runs.saved import Checkpoint, attempt_and_step, folder_name, step_of
+from paramserver.checkpoint.runs.snapshots import RunSnapshots, Snapshot
+from paramserver.checkpoint.runs.warm_start import WarmStart
+from paramserver.checkpoint.slices.files import FolderFiles
+from paramserver.checkpoint.slices.relay import follow_transfer
+from paramserver.checkpoint.storage.directory import Content, Directory
+from paramserver.client import Deadline, GroupCall, Router
 from paramserver.config import RunSpec
 from paramserver.errors import (
-    NonFinite,
+    BadCheckpoint,
+    BadMessage,
     NotReady,
+    OutOfMemory,
     ParamserverError,
-    Quarantined,
-    Rejected,
-    RequestFailed,
-    TryAgain,
-    UnknownTable,
-    Unsupported,
+    StorageFailed,
 )
-from paramserver.rpc import ConnectionPool
-from paramserver.scheduler import Run
-from paramserver.scheduler.messages import AwaitSnapshot, ResumeRun, SnapshotAt, TakeSnapshot
+from paramserver.scheduler import Run, SavedProgress
+from paramserver.scheduler.messages import ResumeRun
 
-log = logging.getLogger(__name__)
-
-MIN_STEPS_AHEAD = 4
-"""How far ahead a BSP snapshot is scheduled. The distance doubles each time the step is missed."""
-MAX_STEPS_AHEAD = 4096
-MAX_ATTEMPTS = 12
-RETRY_DELAY = 0.1
+_Write = Callable[[int, int, Sequence[Content]], Awaitable[None]]
+_Read = Callable[[int, int, SliceFile], Awaitable[bytes]]
 
 
-class Versioned(Protocol):
-    """A snapshot of a table, which may be in this process's memory or pinned on the shards."""
-
-    @property
-    def versions(self) -> npt.NDArray[np.int64]:
-        """The (update count, step) of each slice, int64 [slices, 2]."""
-
-
-T = TypeVar("T", bound=Versioned)
-T_co = TypeVar("T_co", bound=Versioned, covariant=True)
-
-
-class SnapshotTaker(Protocol[T_co]):
-    """Takes a snapshot of a table."""
-
-    async def __call__(self, step: int | None, *, overdue: Callable[[], bool] = ...) -> T_co:
-        """Return a snapshot at the start of ``step``, or of the current state if ``step`` is None.
-
-        `SnapshotClient.snapshot` describes ``overdue``.
-        """
-
-
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """A consistent snapshot of a run.
-
-    Attributes:
-        run: The scheduler's state.
-        table: The weights and the optimizer state.
-        rows: The rows, which are still on the shards; None if the run has none.
-    """
-
-    run: dict[str, object]
-    table: TableState
-    rows: PinnedRows | None = None
-
-
-@dataclass(eq=False, repr=False)
 class Checkpointer:
-    """Takes, writes and restores the snapshots of one run, one at a time.
+    """Writes and restores the checkpoints of one attempt of a run. Call `close` when it has ended.
 
     Args:
-        spec: The run.
-        pool: Connections to the scheduler.
-        client: The client of the run's table.
-        run_address: Returns the scheduler's address in the current cluster map.
-        parent: The directory that holds the run's checkpoints.
-        write_model: Writes a snapshot's weights to the given path, as a model file.
-        keep: The number of checkpoints to keep.
+        spec: The attempt's specification.
+        router: Reaches the primaries of the run's table.
+        scheduler: Returns the scheduler's address in the current cluster map.
+        scratch: A local directory for temporary files.
+
+    Attributes:
+        snapshots: Pins the run's slices.
     """
 
-    spec: RunSpec
-    pool: ConnectionPool
-    client: SnapshotClient
-    run_address: Callable[[], str]
-    parent: Path
-    write_model: Callable[[Path, Snapshot], None]
-    keep: int
-
-    _ahead: int = field(default=MIN_STEPS_AHEAD, init=False)
-
-    async def take_snapshot(self, rows: PinnedRows | None = None) -> Snapshot:
-        """Take a snapshot into this process's memory, and pin any ``rows``; see `take_with`."""
-        return Snapshot(*await self.take_with(partial(self.client.snapshot, rows=rows)), rows)
-
-    async def take_with(self, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
-        """Take a consistent snapshot without pausing training.
-
-        The invariant is that the weights contain every example that the scheduler's state counts as
-        trained, and in BSP no other. Otherwise a resumed run would skip examples, or in BSP train some
-        of them twice and so differ from an uninterrupted run.
-
-        In BSP, the scheduler picks a step that lies a few steps ahead. The scheduler and the shards
-        each keep their state as of the start of that step, however long the run takes to get there. If
-        a shard has passed the step before the request arrives, a later step is tried. For example, a
-        run is at step 100, and the scheduler picks step 104. The shards keep their slices after 104
-        updates, and the scheduler keeps its progress after 104 steps. Training may be at step 110 when
-        the transfer ends, but the checkpoint resumes with the minibatch of step 104.
-
-        In SSP and ASP there is no common step, so the scheduler's state is taken first and the slices
-        afterwards. Workers report a push only once it has been applied, so the slices have every push
-        that the state counts. If the state counts 500 pushes and the slices have 503, a resumed run
-        trains three minibatches again, but it skips none.
-
-        If the run has ended or has no workers, its current state is taken.
-
-        Returns:
-            The scheduler's state, and what ``take`` returned for it.
-
-        Raises:
-            NonFinite, Quarantined: The table accepts no more updates.
-            TryAgain: Every attempt missed its step, or the last step was applied on only some shards.
-            RequestFailed, NotReady: The scheduler, a shard, or one of their replicas did not respond.
-            UnknownTable: The run is not in the cluster.
-        """
-        inconsistent = failed = False
-        for _ in range(MAX_ATTEMPTS):
-            try:
-                reply = await self._request(TakeSnapshot(run=self.spec.name, ahead=self._ahead))
-                if reply.state is not None:
-                    snapshot = await self._snapshot_now(reply, take)
-                    if snapshot is not None:
-                        return snapshot
-                    inconsistent = True
-                    # Pushes may still be in flight, or a worker may return to complete the step.
-                    await asyncio.sleep(RETRY_DELAY)
-                    continue
-                assert reply.step is not None
-                snapshot = await self._snapshot_at(reply.step, take)
-                self._ahead = max(self._ahead // 2, MIN_STEPS_AHEAD)
-                return snapshot
-            except (RequestFailed, NotReady):
-                if failed:
-                    raise
-                failed = True  # retry once: this process may have stalled for the whole timeout
-                continue
-            except _StateUnavailable:
-                continue  # if training has ended, the next reply has the final state
-            except (NonFinite, Quarantined, UnknownTable):
-                raise  # there will be no later step
-            except Rejected as error:
-                log.debug("the snapshot at step %s was missed: %s", reply.step, error)
-                self._ahead = min(self._ahead * 2, MAX_STEPS_AHEAD)
-                continue
-        if inconsistent:
-            raise TryAgain(
-                f"cannot checkpoint run {self.spec.name}: the last step reached only some shards, "
-                "and no worker is left to repeat it; earlier checkpoints are kept"
-            )
-        raise TryAgain(
-            f"run {self.spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
-        )
-
-    async def _snapshot_at(self, step: int, take: SnapshotTaker[T]) -> tuple[dict[str, object], T]:
-        """Return the scheduler's state and a snapshot of the table, both from the start of ``step``.
-
-        This waits however long the run takes to reach the step. The shards normally reach it before the
-        scheduler, so they are given only a limited time once the scheduler has reached it.
-        """
-        now, timeout = asyncio.get_running_loop().time, self.spec.recovery_timeout
-        deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
-
-        async def scheduler_state() -> dict[str, object]:
-            nonlocal deadline
-            state = await self._scheduler_state_at(step)
-            deadline = now() + 2 * timeout
-            return state
-
-        taking = take(step, overdue=lambda: now() > deadline)
-        results: list[Any] = await gather_or_cancel([scheduler_state(), taking])
-        return results[0], results[1]
-
-    async def _snapshot_now(
-        self, now: SnapshotAt, take: SnapshotTaker[T]
-    ) -> tuple[dict[str, object], T] | None:
-        """Take a snapshot of a run that is not advancing; return None if its slices' steps differ.
-
-        In BSP, the shards may have committed steps that the last worker never reported. The
-        scheduler is then told to count those steps.
-        """
-        assert now.state is not None
-        # A deposed primary would lack pushes that the scheduler's state counts.
-        await self.client.router.wait_for_chain_version(now.chain_version)
-        table = await take(None)
-        steps = {int(step) for step in table.versions[:, 1]}
-        if now.step is None or steps == {now.step}:
-            return now.state, table
-        if len(steps) > 1 or min(steps) < now.step:
-            return None
-        updated = await self._request(
-            TakeSnapshot(run=self.spec.name, ahead=self._ahead, committed=min(steps))
-        )
-        return (updated.state, table) if updated.state and {updated.step} == steps else None
-
-    async def write(self, snapshot: Snapshot) -> Path:
-        """Write a snapshot as a checkpoint, and return its directory.
-
-        Raises:
-            NotReady: The checkpoint cannot be written; earlier checkpoints are kept.
-            RequestFailed: A shard has lost the snapshot's rows.
-        """
-        if snapshot.rows is not None:
-            return await self._write_with_rows(snapshot, snapshot.rows)
-        return await asyncio.get_running_loop().run_in_executor(None, self._write, snapshot)
-
-    async def _write_with_rows(self, snapshot: Snapshot, rows: PinnedRows) -> Path:
-        run = partial(asyncio.get_running_loop().run_in_executor, None)
-        files = PartialCheckpoint(self.parent, self.spec, snapshot.run, snapshot.table)
-        model, state = files.directory / MODEL_FILE, files.directory / STATE_FILE
-        while True:
-            try:
-                if await run(files.begin, lambda path: self.write_model(path, snapshot)):
-                    await write_rows(rows, self.spec.table, model, model, state)
-                    await run(files.commit, self.keep)
-                return files.final
-            except WRITE_ERRORS as error:
-                await run(files.make_room, error)
-            except ParamserverError:
-                await run(files.discard)
-                raise
-
-    async def restore(
-        self, checkpoint: Checkpoint, table: TableState, rows: Sequence[RowSource]
+    def __init__(
+        self, spec: RunSpec, router: Router, scheduler: Callable[[], str], scratch: Path
     ) -> None:
-        """Upload a checkpoint's table and rows, and resume the run from its state."""
-        await self.client.restore(table, rows, timeout=self.spec.recovery_timeout)
-        await self.resume(checkpoint, table.updates)
+        self._spec, self._router, self._scheduler, self._scratch = spec, router, scheduler, scratch
+        self.snapshots = RunSnapshots(spec, router, scheduler)
+        self._calls = StorageCalls(None, spec.recovery_timeout)
+        self._slots = asyncio.Semaphore(THREADS)  # limits the files in this process's memory
+        self._tries = itertools.count(1)
+        self._relay_next = False
 
-    async def resume(self, checkpoint: Checkpoint, updates: int) -> None:
-        """Tell the scheduler to resume the run from the state that a checkpoint saved.
+    def close(self) -> None:
+        """Let the threads exit."""
+        self._calls.close()
 
-        The shards must already have the checkpoint's weights, whose update count is ``updates``.
+    async def save(
+        self,
+        log: RunLog,
+        opaque_files: Callable[[Mapping[str, object]], Awaitable[Sequence[Path]]],
+        check: Callable[[Checkpoint], Awaitable[None]],
+        *,
+        keep: int,
+        training: bool,
+    ) -> Checkpoint:
+        """Try once to take a checkpoint. While a run is paused, its last checkpoint is returned.
+
+        Args:
+            log: Where to commit the checkpoint.
+            opaque_files: Returns further files for the checkpoint, given the scheduler's state.
+            check: Called just before the commit, which it prevents by raising.
+            keep: The number of checkpoints to keep. Only `MIN_KEPT` are kept if the disk is full.
+            training: False if the run has ended, so that the shards need no memory for its updates.
+
+        Raises:
+            StorageFailed: The directory is full or unavailable.
+            LockLost: Another driver has taken over.
+            ParamserverError: See `RunSnapshots.take`. A failover of a primary also ends the try.
         """
-        resume = ResumeRun(run=self.spec.name, state=dict(checkpoint.run), updates=updates)
-        await self.pool.request(self.run_address(), resume, timeout=self.spec.timeout)
+        run, spec, checkpoints, started = self._calls.run, self._spec, log.checkpoints, time.time()
+        position, previous = await run(log.take_over)
+        folders: list[str] = []
+        try:
+            async with self.snapshots.session(reserve=training) as pin:
+                state, snapshot = await self.snapshots.take(pin)
+                version = spec.attempt, step_of(state)
+                is_own = previous is not None and previous.owner == log.owner
+                if (
+                    training
+                    and previous
+                    and is_own
+                    and attempt_and_step(previous.folder) == version
+                ):
+                    log.newest = previous
+                    return Checkpoint.of(checkpoints, previous)
+                files = await opaque_files(state)
+                folders.append(folder_name(position, *version, f"{log.owner}{next(self._tries):x}"))
+                await self._collect(log, keep)  # frees the room that a crashed driver's files take
+                path = None if self._relay_next else _path_of(checkpoints.directory)
+                self._relay_next = path is not None  # in case the shards' storage fails
+                write = FolderFiles(self._calls, checkpoints, folders[0]).write
+                slices = await self._write(snapshot, folders[0], path, write)
+            manifest = Manifest(
+                table=spec.table_name,
+                spec=spec.table,
+                owner=log.owner,
+                time=started,
+                shards=len(snapshot.primaries.replicas),
+                folder=folders[0],
+                slices=tuple(slices),
+                opaque={
+                    file.name: await run(log.write_file, folders[0], file, size=file.stat().st_size)
+                    for file in files
+                },
+                run=SavedRun(spec=spec, progress=SavedProgress.from_dict(state, spec)),
+            )
+            await check(checkpoint := Checkpoint.of(checkpoints, manifest))
+        except ParamserverError as error:
+            with contextlib.suppress(ParamserverError):
+                await run(checkpoints.abandon, folders)
+            if isinstance(error, StorageFailed):
+                await self._collect(log, MIN_KEPT)
+            raise
+        await run(log.commit, position, manifest)
+        self._relay_next = False
+        await self._collect(log, keep)
+        return checkpoint
+
+    async def _collect(self, log: RunLog, keep: int) -> None:
+        with contextlib.suppress(ParamserverError):  # the next checkpoint tries again
+            await self._calls.run(log.checkpoints.collect, max(keep, MIN_KEPT))
+
+    async def _write(
+        self, snapshot: Snapshot, folder: str, path: StoragePath | None, write: _Write
+    ) -> list[StoredSlice]:
+        """Have the primaries write a snapshot, and pass the files that they send to ``write``."""
+        spec, router = self._spec, self._router
+
+        async def relay(address: str, file: PendingFile) -> None:
+            async with self._slots:
+                content = bytearray(file.size)
+                await router.pool.request(
+                    address,
+                    RelayFile(spec.table_name, snapshot.id, file),
+                    timeout=spec.timeout,
+                    into=[memoryview(content)],
+                    on_progress=router.record_progress,
+                )
+                await write(file.slice, file.number, [content])
+                router.record_progress(file.size)
+
+        message = WriteSlices(spec.table_name, snapshot.id, folder, snapshot.target, path=path)
+        slices = await snapshot.primaries.write(message, relay)
+        if [(one.updates, one.step) for one in slices] != snapshot.versions:
+            raise NotReady(f"the shards of run {spec.name} wrote other versions than they pinned")
+        return slices
+
+    def new_export(self) -> ModelExport:
+        """Return an empty export of the run's table, for `export_snapshot` or `export_checkpoint`."""
+        return ModelExport(self._spec.table, self._scratch, self._calls)
+
+    async def export_snapshot(self, snapshot: Snapshot, export: ModelExport) -> None:
+        """Download the weights of a snapshot that was pinned for an export."""
+        export.slices = await self._write(snapshot, snapshot.id, None, export.write)
+
+    async def export_checkpoint(
+        self, checkpoint: Checkpoint, export: ModelExport, *, rows: bool = True
+    ) -> None:
+        """Read the weights of a checkpoint; raise `BadCheckpoint` if it is damaged."""
+        files = FolderFiles(self._calls, checkpoint.log, checkpoint.manifest.folder)
+        await export.read_from(files, checkpoint.manifest.slices, rows=rows)
+
+    async def restore(self, checkpoint: Checkpoint) -> None:
+        """Have the shards load a checkpoint, and resume the run from its state.
+
+        Raises:
+            BadCheckpoint: The driver has found a file missing or corrupt.
+            RequestFailed, NotReady: A shard or the directory is unavailable.
+            ShardFull: The rows exceed ``cluster.shard_memory``.
+        """
+        folder, slices = checkpoint.manifest.folder, checkpoint.manifest.slices
+        read = FolderFiles(self._calls, checkpoint.log, folder).read
+        await self._load(slices, folder, _path_of(checkpoint.log.directory), read)
+        await self._resume(checkpoint.run, max(one.updates for one in slices))
 
     async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
         """Start the run from the given weights (float32 [size]) and rows instead of random ones."""
-        table = TableState.empty(self.spec.table)
-        for array in table.arrays:
-            array[...] = 0
-        table.weights[...] = weights
-        sources = warm_rows(self.spec.table, rows)
-        await self.client.restore(table, sources, timeout=self.spec.recovery_timeout)
-        fresh = Run(self.spec, 0.0).progress(0.0)
-        resume = ResumeRun(run=self.spec.name, state=fresh, updates=0)
-        await self.pool.request(self.run_address(), resume, timeout=self.spec.timeout)
+        start = await self._calls.run(WarmStart, self._spec.table, weights, rows)
+        await self._load(start.slices, "model", None, partial(self._calls.run, start.read))
+        await self._resume(Run(self._spec, 0.0).progress(0.0), 0)
 
-    def _write(self, snapshot: Snapshot) -> Path:
-        return write(
-            self.parent,
-            self.spec,
-            snapshot.run,
-            snapshot.table,
-            lambda path: self.write_model(path, snapshot),
-            keep=self.keep,
-        )
+    async def _resume(self, state: Mapping[str, object], updates: int) -> None:
+        message = ResumeRun(run=self._spec.name, state=dict(state), updates=updates)
+        await self._router.pool.request(self._scheduler(), message, timeout=self._spec.timeout)
 
-    async def _scheduler_state_at(self, step: int) -> dict[str, object]:
-        """Wait for the scheduler's state at the start of ``step``, as long as it responds."""
-        while True:
-            reply = await self._request(AwaitSnapshot(run=self.spec.name, step=step))
-            if reply.state is not None:
-                return reply.state
-            if reply.unavailable:
-                raise _StateUnavailable(f"the scheduler has no state for step {step}")
+    async def _load(
+        self, slices: Sequence[StoredSlice], folder: str, path: StoragePath | None, read: _Read
+    ) -> None:
+        """Have the primaries load ``slices``, and wait for as long as they make progress."""
+        spec, failed = self._spec, set[tuple[int, ...]]()
+        table, transfer = spec.table_name, f"load-{spec.attempt}"
 
-    async def _request(self, message: TakeSnapshot | AwaitSnapshot) -> SnapshotAt:
-        """Send a request to the scheduler, retrying through failovers for the run's timeout."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.spec.timeout
-        while True:
-            remaining = deadline - loop.time()
+        async def send(call: GroupCall) -> None:
+            indices = call.group.indices
+            stored = [slices[index] for index in indices]
+
+            async def poll(known: list[PendingFile]) -> TransferStatus:
+                nonlocal path
+                message = LoadSlices(table, transfer, folder, call.refs, stored, path, tuple(known))
+                try:
+                    status = await call.request(message, timeout=spec.timeout)
+                except (BadCheckpoint, StorageFailed):
+                    if message.path is None:
+                        raise
+                    # Only the driver's own read can tell damage from a fault of that shard's mount.
+                    path = None
+                    return TransferStatus(None, [])
+                if indices not in failed:  # or a slow failure would be retried forever
+                    call.retry.restart()
+                return status
+
+            async def relay(file: PendingFile) -> None:
+                if file.slice not in indices or file.number >= len(slices[file.slice].files):
+                    raise BadMessage(
+                        f"{call.group.member.name} asked for a file that does not exist"
+                    )
+                async with self._slots:
+                    content = await read(*file[:2], slices[file.slice].files[file.number])
+                    message = RelayFile(table, transfer, file)
+                    await call.request(message, [memoryview(content)], timeout=spec.timeout)
+
             try:
-                return await self.pool.request(self.run_address(), message, timeout=remaining)
-            except (RequestFailed, NotReady, Unsupported):
-                if deadline - loop.time() < 2 * RETRY_DELAY:
-                    raise
-                await asyncio.sleep(RETRY_DELAY)
+                await follow_transfer(poll, relay)
+            except (StorageFailed, OutOfMemory):
+                failed.add(indices)
+                raise
+
+        await self._router.send_to_all(send, Deadline(spec.recovery_timeout))
 
 
-class _StateUnavailable(ParamserverError):
-    """The scheduler will never have a state for the snapshot's step."""
+def _path_of(directory: Directory) -> StoragePath | None:
+    return StoragePath(directory.identity, directory.prefix) if directory.identity else None

@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 import xxhash
 
 from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, PeerId
-from paramserver.checkpoint.messages import ReportCheckpoints, SliceFile, WriteSlices
-from paramserver.checkpoint.tables.calls import StorageCalls
-from paramserver.checkpoint.tables.files import Manifest
-from paramserver.checkpoint.tables.log import TableLog
-from paramserver.checkpoint.tables.primaries import Primaries
+from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.log import MIN_KEPT, CheckpointLog
+from paramserver.checkpoint.manifest import Manifest
+from paramserver.checkpoint.messages import ReportCheckpoints, StoredSlice, WriteSlices
+from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.cluster import ClusterMap, MapView
 from paramserver.cluster.messages import Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
@@ -32,8 +32,6 @@ from paramserver.shard.messages import CheckpointStatus, CheckpointTable
 
 log = logging.getLogger(__name__)
 
-KEPT_CHECKPOINTS = 2
-"""The number of checkpoints per table. The older one is deleted before the next is written."""
 MAX_PERIODIC = 4
 """The number of tables of which a shard takes periodic checkpoints at a time."""
 MAX_EXACT_FAILURES = 5
@@ -261,34 +259,30 @@ class _Checkpoint:
         entry, primaries, run = self._entry, self._primaries, self._calls.run
         assert entry.storage is not None
         stored = self._calls.log(entry.storage)
-        position, newest, previous = await run(stored.open, entry.storage.segment)
-        is_same_segment = newest is not None and newest.segment == position.segment
-        if is_same_segment and previous is not None and previous.attempt != entry.attempt:
-            raise stored.fenced()  # two clusters restored the table at the same moment
+        owner = str(entry.attempt)
+        position, previous = await run(stored.head, entry.storage.segment, owner)
         self._id = f"{position}-{writer}"
         try:
             if self._leaving is None:
                 await primaries.reserve()
-            updates = await primaries.pin(self._id, leaving=self._leaving)
+            updates = await self._pin()
             if self._leaving is not None and len(set(updates)) > 1:
-                updates = await primaries.pin(
-                    self._id, leaving=self._leaving, catch_up=max(updates)
-                )
+                updates = await self._pin(catch_up=max(updates))
             if previous is None or updates != [file.updates for file in previous.slices]:
                 files = await self._write(stored, schedule, max(updates))
                 manifest = Manifest(
                     table=self._name,
-                    attempt=entry.attempt,
+                    owner=owner,
                     spec=entry.spec,
                     time=started,
                     shards=len(primaries.replicas),
-                    checkpoint=self._id,
+                    folder=self._id,
                     slices=tuple(files),
                 )
                 await run(stored.commit, position, manifest)
                 schedule.abandoned.clear()
                 with contextlib.suppress(ParamserverError):  # the next checkpoint tries again
-                    await run(stored.collect, KEPT_CHECKPOINTS)
+                    await run(stored.collect, MIN_KEPT)
         except ParamserverError:
             await primaries.end(self._id)
             with contextlib.suppress(ParamserverError):
@@ -296,15 +290,24 @@ class _Checkpoint:
             raise
         await primaries.end(self._id, self._leaving)
 
-    async def _write(self, stored: TableLog, schedule: _Schedule, updates: int) -> list[SliceFile]:
+    async def _pin(self, catch_up: int = 0) -> list[int]:
+        """Pin the table's slices, and return their update counts."""
+        versions = await self._primaries.pin(self._id, leaving=self._leaving, catch_up=catch_up)
+        return [updates for updates, _ in versions]
+
+    async def _write(
+        self, stored: CheckpointLog, schedule: _Schedule, updates: int
+    ) -> list[StoredSlice]:
         """Ask the primaries to write their pinned slices to the storage, and return the files.
 
         Each slice is written as of the update count ``updates``, if possible.
         """
         if self._leaving is not None and self._entry.spec.consistency != "bsp":
             updates = 0  # the table is paused, so no slice would catch up
-        message = WriteSlices(self._name, self._id, updates, schedule.failures < MAX_EXACT_FAILURES)
-        await self._calls.run(stored.collect, KEPT_CHECKPOINTS - 1)
+        message = WriteSlices(
+            self._name, self._id, self._id, updates, schedule.failures < MAX_EXACT_FAILURES
+        )
+        await self._calls.run(stored.collect, MIN_KEPT)
         try:
             return await self._primaries.write(message)
         except ParamserverError:

@@ -34,7 +34,7 @@ from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
 from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
 from paramserver.shard.messages import PushSums
 from paramserver.shard.rows.update import RowUpdate, missing_bytes
-from paramserver.shard.slice import Slice, SliceCopy
+from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
 from paramserver_kernels.errors import NotFinite
 
@@ -270,7 +270,6 @@ class StepWork(Work):
         self._changes: list[Change] = []
         self._row_update: RowUpdate | None = None
         self._gradients: list[tuple[Slice, Floats]] = []
-        self._snapshots: list[tuple[Slice, SliceCopy]] = []
         for slice_ in slices:
             sums = slice_.sums
             if sums.is_complete and _can_apply(table, slice_):
@@ -295,7 +294,7 @@ class StepWork(Work):
         return bool(self._open or self._measuring or self._closing)
 
     def prepare(self) -> Job:
-        """Return the job that adds the sums, updates the weights and takes requested snapshots."""
+        """Return the job that adds the sums and updates the weights."""
         table, combine = self.table, self.table.spec.combine
         closing = [slice_ for slice_ in self._closing if table.holds(slice_)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
@@ -338,11 +337,6 @@ class StepWork(Work):
                 change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)
             self._changes.append(change)
         ops += update_ops(table, self._changes)
-        for change in self._changes:
-            snapshot = change.slice.requested_snapshot()
-            if snapshot is not None:
-                self._snapshots.append((change.slice, snapshot))
-                ops += change.slice.snapshot_ops(snapshot, change.out)
         return Job(ops)
 
     def _clipping_ops(self, slice_: Slice) -> list[Op]:
@@ -371,8 +365,6 @@ class StepWork(Work):
             self._row_update.apply()
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
-        for slice_, snapshot in self._snapshots:
-            slice_.complete_snapshot(snapshot)
         if table.replication is not None:
             table.replication.record([change.slice for change in self._changes], None)
         for slice_, gradient in self._gradients:

@@ -11,6 +11,6 @@ sparse table, or its admission counters. A *partition* holds all stores of one s
     update            reads and updates the rows of several slices at once
     optimizers        the arithmetic of the sparse optimizers
     requests          validates the rows in pulls and pushes, and answers pulls
-    snapshots, scan   serve pinned rows to a checkpoint, and read them in key order
+    scan              reads pinned rows in key order
     messages          the messages with which a driver reads and restores all rows
 """

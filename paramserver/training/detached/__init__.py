@@ -6,6 +6,6 @@ and another shard starts a new driver if the first one fails. The training itsel
 
 - `stored` defines the files in the storage, and how tenures fence earlier drivers. Start reading there.
 - `host` runs on each shard. It serves requests about stored runs and starts their drivers.
-- `writer` runs in a driver, and copies the run's directory to the storage.
+- `writer` runs in a driver, and copies the run's logs and models to the storage.
 - `client` submits, lists, stops and downloads runs, with the requests in `messages`.
 """

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base import Backoff, echo, gather_or_cancel, new_identity, open_atomic
+from paramserver.checkpoint import decode_manifest
 from paramserver.cluster import Coordinator, connect_observer
 from paramserver.config import ClusterConfig
 from paramserver.errors import (
@@ -31,6 +32,7 @@ from paramserver.training.detached.messages import (
     DeleteStoredRun,
     Part,
     PutInput,
+    ReadCheckpointFile,
     ReadPart,
     ReadStates,
     ReleaseRun,
@@ -39,6 +41,8 @@ from paramserver.training.detached.messages import (
     SubmitRun,
 )
 from paramserver.training.detached.stored import (
+    CHECKPOINT_PREFIX,
+    MANIFEST_FILE,
     PART_BYTES,
     Index,
     RunState,
@@ -204,25 +208,34 @@ class StoredRuns:
                     raise
 
     async def download(self, run: str, directory: Path) -> RunState:
-        """Copy a run's files into a directory, and return their state; raises like `read`."""
+        """Copy a run's files into a directory, and return their state; raises like `read`.
+
+        The files of its newest checkpoint get the `CHECKPOINT_PREFIX`, and are not verified yet.
+        """
         done: dict[str, Sequence[Part]] = {}
 
         async def copy(files: Mapping[str, Sequence[Part]]) -> None:
-            for name in done.keys() - files.keys():  # of a checkpoint that has been replaced
-                (directory / name).unlink()
-                del done[name]
-                with contextlib.suppress(OSError):
-                    (directory / name).parent.rmdir()
-            # The checkpoint last: logs are replaced within seconds.
-            for name, parts in sorted(files.items(), key=lambda item: "/" in item[0]):
+            for name, parts in sorted(files.items()):
                 if done.get(name) != parts:
                     (directory / name).parent.mkdir(parents=True, exist_ok=True)
                     with open_atomic(directory / name) as file:
                         for part in parts:
                             file.write(await self.read_part(run, part))
                     done[name] = parts
+            if MANIFEST_FILE in files:
+                await self._download_checkpoint(run, directory)
 
         return await self.read(run, copy)
+
+    async def _download_checkpoint(self, run: str, directory: Path) -> None:
+        manifest = decode_manifest((directory / MANIFEST_FILE).read_bytes())
+        for name, (size, _) in manifest.files.items():
+            with open_atomic(directory / f"{CHECKPOINT_PREFIX}{name}") as file:
+                for offset in range(0, size, PART_BYTES):
+                    piece = memoryview(bytearray(min(PART_BYTES, size - offset)))
+                    message = ReadCheckpointFile(run, manifest.folder, name, offset, len(piece))
+                    await self._request(message, into=[piece])
+                    file.write(piece)
 
     async def _request(
         self,

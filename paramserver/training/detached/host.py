@@ -14,12 +14,20 @@ from collections.abc import Callable, Coroutine
 
 from paramserver.base import POLL_INTERVAL, Notifier
 from paramserver.checkpoint import Directory, StorageCalls
-from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
+from paramserver.errors import (
+    BlobUnavailable,
+    LockLost,
+    NotReady,
+    ParamserverError,
+    TryAgain,
+    UserError,
+)
 from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.context import PeerContext
 from paramserver.training.detached.messages import (
     DeleteStoredRun,
     PutInput,
+    ReadCheckpointFile,
     ReadPart,
     ReadStates,
     ReleaseRun,
@@ -216,6 +224,18 @@ class DriverHost:
     async def _read_part(self, request: Request[ReadPart]) -> Response:
         run, part = self._stored(request.message.run), request.message.part
         return Response(StoredStates(), [await self._calls.run(run.read_part, part)])
+
+    @handles(ReadCheckpointFile)
+    async def _read_checkpoint_file(self, request: Request[ReadCheckpointFile]) -> Response:
+        message = request.message
+        directory, key = (
+            self._stored(message.run).checkpoints.directory,
+            f"{message.folder}/{message.name}",
+        )
+        content = await self._calls.run(directory.read, key, message.size, message.offset)
+        if content is None or len(content) != message.size:
+            raise BlobUnavailable(f"{directory.location}/{key} is missing or damaged")
+        return Response(StoredStates(), [content])
 
     @handles(StopStoredRun)
     async def _stop(self, request: Request[StopStoredRun]) -> Response:

@@ -1,6 +1,6 @@
 """Requests about the runs in ``cluster.storage``, which any shard with storage serves.
 
-They have the message kinds 216 to 223.
+They have the message kinds 216 to 223, and 250.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.checkpoint.messages import RunName
-from paramserver.rpc import RequestMessage, message
+from paramserver.checkpoint.messages import FileName, RunName
+from paramserver.cluster.messages import Folder
+from paramserver.rpc import Count, RequestMessage, message
 
 MAX_PART_BYTES = 64 << 20
 MAX_LISTED_RUNS = 200
@@ -78,6 +79,20 @@ class ReadPart(RequestMessage[StoredStates]):
 
     run: RunName
     part: Part
+
+
+@message(250)
+class ReadCheckpointFile(RequestMessage[StoredStates]):
+    """Read ``size`` bytes at ``offset`` from a file of a run's checkpoint, as the reply's body.
+
+    The request fails with `BlobUnavailable` if the run's driver has deleted the checkpoint.
+    """
+
+    run: RunName
+    folder: Folder
+    name: FileName
+    offset: Count
+    size: Annotated[int, Field(gt=0, le=MAX_PART_BYTES)]
 
 
 @message(221)

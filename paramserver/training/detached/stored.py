@@ -5,6 +5,7 @@
     detached/states/RUN/TENURE        the `RunState`, as the driver of this tenure last wrote it
     detached/inputs/RUN/HASH          the parts of the `Submission` and of its files
     detached/outputs/RUN/TENURE-HASH  the parts of the run's directory, and of their index
+    detached/checkpoints/RUN/         the run's `CheckpointLog`, with one segment for each tenure
     detached/stop/RUN                 exists once a stop was requested
 
 The invariant is that a replaced driver can neither change the run's state nor delete a file that its
@@ -13,10 +14,13 @@ state of the highest tenure is the run's state. A driver deletes parts only afte
 without them and has then seen no later tenure. A successor claims its tenure before it reads the state,
 so it never inherits a deleted part. No clock is involved.
 
-For example, the driver of tenure 3 has stored the checkpoint of step 100, and freezes while it uploads
-that of step 200. A shard creates ``tenures/RUN/4``, reads ``states/RUN/3``, and resumes from step 100.
-The old driver wakes up and overwrites ``states/RUN/3``, which nobody reads once ``states/RUN/4``
-exists. It then sees tenure 4, and raises `LockLost` before it deletes the checkpoint of step 100.
+For example, the driver of tenure 3 has stored the best model of epoch 1, and freezes while it uploads
+that of epoch 2. A shard creates ``tenures/RUN/4``, reads ``states/RUN/3``, and downloads the first
+model. The old driver wakes up and overwrites ``states/RUN/3``, which nobody reads once
+``states/RUN/4`` exists. It then sees tenure 4, and raises `LockLost` before it deletes the parts of
+the first model.
+
+The checkpoints are not among these files. Their log commits and fences them like those of any run.
 
 When a run is deleted, the claim of its highest tenure remains. It fences the run's old drivers from a
 later run with the same name.
@@ -27,19 +31,12 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
 from paramserver.base import content_hash
-from paramserver.checkpoint import (
-    CHECKPOINTS_DIR,
-    STORED_SUFFIX,
-    Directory,
-    RunSlices,
-    attempt_and_step,
-)
+from paramserver.checkpoint import CheckpointLog, Directory, RunLog
 from paramserver.checkpoint.messages import RunName
 from paramserver.config import FrozenModel
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
@@ -48,7 +45,7 @@ from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Tenure
 M = TypeVar("M", bound=BaseModel)
 
 ROOT = "detached"
-FOLDERS = ("open", "stop", "inputs", "outputs", "states", "tenures")
+FOLDERS = ("open", "stop", "inputs", "outputs", "checkpoints", "states", "tenures")
 """The folders of a run, in the order of deletion.
 
 The states are deleted late, so that a run whose deletion was interrupted is still listed.
@@ -58,7 +55,11 @@ MAX_STATE_BYTES = 1 << 16
 MAX_ERROR_CHARS = 500
 
 _LEVEL = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,200}"
-FileName = Annotated[str, Field(pattern=rf"^(data/|{CHECKPOINTS_DIR}/{_LEVEL}/)?{_LEVEL}$")]
+CHECKPOINT_PREFIX = "checkpoint/"
+"""The prefix of the files of a checkpoint that is submitted or downloaded."""
+MANIFEST_FILE = f"{CHECKPOINT_PREFIX}manifest.json"
+"""That checkpoint's manifest. Among a run's outputs, this is a copy of its newest manifest."""
+RelativePath = Annotated[str, Field(pattern=rf"^(data/|{CHECKPOINT_PREFIX})?{_LEVEL}$")]
 """A relative path that cannot leave its directory."""
 Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
 
@@ -66,7 +67,7 @@ Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
 class Index(FrozenModel):
     """Maps the name of each file in a directory to the pieces (`Part`) in which it is stored."""
 
-    files: dict[FileName, tuple[Part, ...]] = Field(default_factory=dict)
+    files: dict[RelativePath, tuple[Part, ...]] = Field(default_factory=dict)
 
 
 class Submission(Index):
@@ -92,6 +93,7 @@ class RunState(FrozenModel):
         format: The version of the layout.
         run: The run's name.
         tenure: The tenure of the driver that wrote this state.
+        first_tenure: The tenure in which the run was submitted.
         submitted: When the run was submitted, in Unix seconds.
         submission: The part that holds its `Submission`.
         index: The part that holds the `Index` of its directory, once that has files.
@@ -104,13 +106,14 @@ class RunState(FrozenModel):
         epochs: Completed epochs.
         steps: Completed steps.
         loss: The training loss.
-        checkpoint: The name of the stored checkpoint.
+        checkpoint: The name of its newest checkpoint.
         failures: Drivers that crashed or gave up since that checkpoint.
     """
 
-    format: Literal["paramserver-detached/2"] = "paramserver-detached/2"
+    format: Literal["paramserver-detached/3"] = "paramserver-detached/3"
     run: RunName
     tenure: Tenure
+    first_tenure: Tenure = 0
     submitted: float
     submission: Part
     index: Part | None = None
@@ -191,7 +194,11 @@ class StoredRun:
 
     def __init__(self, storage: Directory, name: str) -> None:
         self._storage, self.name = storage, name
-        self._slices = RunSlices(storage, name)
+        self.checkpoints = CheckpointLog(storage.sub(self._key("checkpoints")))
+
+    def log(self, state: RunState) -> RunLog:
+        """Return the log of the run's checkpoints for the driver of the tenure of ``state``."""
+        return RunLog(self.checkpoints, state.tenure, since=state.first_tenure)
 
     def _key(self, folder: str, leaf: object = None) -> str:
         return f"{ROOT}/{folder}/{self.name}" + (f"/{leaf}" if leaf is not None else "")
@@ -270,6 +277,7 @@ class StoredRun:
             state = RunState(
                 run=self.name,
                 tenure=tenure + 1,
+                first_tenure=tenure + 1,
                 submitted=now,
                 submission=submission,
                 host=driver[0] if driver is not None else None,
@@ -301,28 +309,12 @@ class StoredRun:
     def close(self, tenure: int) -> None:
         """Delete the inputs of a run that ended in ``tenure``, so that no shard looks at it again.
 
-        The slices that its last checkpoint makes obsolete are deleted too.
-
         Raises:
             LockLost: It has been submitted again.
         """
-        inputs, state = self._storage.list(self._key("inputs")), self.state()
+        inputs = self._storage.list(self._key("inputs"))
         self.check_tenure(tenure)
-        if state is not None:
-            self._collect_slices(state, keep_last=True)
         self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
-
-    def _collect_slices(self, state: RunState, *, keep_last: bool) -> None:
-        """Delete the stored slices of the checkpoints up to that of ``state``.
-
-        With ``keep_last``, that checkpoint itself is spared. Later checkpoints are always spared,
-        because they may belong to the run's submitter.
-        """
-        with contextlib.suppress(ValueError):  # it has no checkpoint
-            checkpoint = Path(state.checkpoint or "")
-            attempt, step = attempt_and_step(checkpoint)
-            keep = [(attempt, step)] if keep_last and checkpoint.suffix == STORED_SUFFIX else []
-            self._slices.collect(state.tenure, step + 1, keep)
 
     def release(self, tenure: int) -> None:
         """Delete the files of a run whose driver was the process that submitted it.
@@ -336,8 +328,6 @@ class StoredRun:
     def delete(self) -> None:
         """Delete a run that has ended, is damaged, or whose submission was interrupted.
 
-        Of a run that has no state here, such as an attached one that failed, all slices are deleted.
-
         Raises:
             UserError: It has not ended, or there is no such run.
             LockLost: Another peer has begun a tenure meanwhile; try again.
@@ -347,14 +337,9 @@ class StoredRun:
         with contextlib.suppress(InvalidDocument):
             if (state := self.state()) is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
-        slices = self._slices.files()
-        if not slices and not any(self._keys_in(one) for one in FOLDERS if one != "tenures"):
+        if not any(self._keys_in(one) for one in FOLDERS if one != "tenures"):
             raise UserError(f"the cluster's storage has no run {self.name}")
         self._begin(tenure + 1, Claim(owner=None))
-        if state is not None:
-            self._collect_slices(state, keep_last=False)
-        else:
-            self._storage.delete(slices)
         self._delete_before(tenure + 1)
 
     def _keys_in(self, folder: str) -> list[str]:

@@ -7,25 +7,40 @@ import contextlib
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import shutil
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from paramserver.base import PauseAwareClock, cancel_and_wait, open_atomic
-from paramserver.checkpoint import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
-from paramserver.errors import LockLost, NotReady, ParamserverError, StorageFailed, TryAgain
+from paramserver.checkpoint import (
+    BEST_FILE,
+    MODEL_FILE,
+    Manifest,
+    RunLog,
+    decode_manifest,
+    encode_manifest,
+)
+from paramserver.errors import (
+    BlobUnavailable,
+    LockLost,
+    NotReady,
+    ParamserverError,
+    StorageFailed,
+    TryAgain,
+)
 from paramserver.training.context import PeerContext
 from paramserver.training.detached.messages import Part
 from paramserver.training.detached.stored import (
+    MANIFEST_FILE,
     PART_BYTES,
     Index,
     RunState,
     StoredRun,
     part_of,
 )
-from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.ownership import withdraw
 from paramserver.training.events import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE, Result
@@ -44,6 +59,24 @@ FINAL_FILES = (MODEL_FILE, RESULT_FILE)
 RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
 
 
+def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
+    """Move the checkpoint that was submitted or downloaded into ``directory`` to a log. Blocks.
+
+    Returns:
+        Its manifest in that log, or None if the directory has no such checkpoint.
+
+    Raises:
+        BadCheckpoint: The checkpoint is damaged.
+    """
+    if not (path := directory / MANIFEST_FILE).exists():
+        return None
+    try:
+        manifest = run_log.add_copy(decode_manifest(path.read_bytes()), path.parent)
+    finally:
+        shutil.rmtree(path.parent)
+    return manifest
+
+
 class RunWriter:
     """Copies a run's directory from and to the storage during one tenure. Its methods block.
 
@@ -52,14 +85,13 @@ class RunWriter:
         state: The state that was written last.
         directory: The run's local directory.
         transferred: Grows with each part that is read or written.
-        inheritable: The checkpoints that the next driver may resume from. Besides the checkpoint of
-            ``state``, these are the checkpoints of failed writes, which may have taken effect anyway.
+        log: The run's checkpoints, which are written straight to the storage.
     """
 
     def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
         self.stored, self.state, self.directory = stored, state, directory
         self.transferred = 0
-        self.inheritable = {state.checkpoint} if state.checkpoint is not None else set()
+        self.log = stored.log(state)
         self._files: Mapping[str, tuple[Part, ...]] = {}
         self._parts: dict[str, Part] = {}  # by digest: those that are known to be stored
         self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
@@ -78,13 +110,20 @@ class RunWriter:
                 file.writelines(map(self.read, parts))
 
     def restore(self) -> None:
-        """Download what the earlier drivers have stored."""
-        self._files = self.stored.read_index(self.state)
-        self._parts = {part.digest: part for parts in self._files.values() for part in parts}
-        self.download(self._files)
+        """Fence the checkpoints of the earlier drivers, and download their other files.
+
+        A damaged file is left out, because the run can go on without its logs and its best model.
+        """
+        self.log.take_over()
+        with _skipping_damage():
+            self._files = self.stored.read_index(self.state)
+        for name, parts in self._files.items():
+            with _skipping_damage():
+                self.download({name: parts} if name != MANIFEST_FILE else {})
+                self._parts |= {part.digest: part for part in parts}
 
     def sync(self, changes: Mapping[str, object], *, final: bool = False) -> None:
-        """Upload the changed files and the newest checkpoint, and then apply ``changes`` to the state.
+        """Upload the changed files, and then apply ``changes`` to the state.
 
         Raises:
             LockLost: Another driver has taken over.
@@ -93,46 +132,28 @@ class RunWriter:
         self.stored.check_tenure(self.state.tenure)
         patterns = (*RUNNING_FILES, *(FINAL_FILES if final else ()))
         with contextlib.ExitStack() as stack:
-            checkpoint, opened = self._open_checkpoint(stack)
+            opened = {}
             for path in sorted(path for one in patterns for path in self.directory.glob(one)):
                 with contextlib.suppress(FileNotFoundError):
                     opened[path.name] = stack.enter_context(path.open("rb"))
             files = {name: self._upload(name, file) for name, file in opened.items()}
         state = self.state.updated(**changes)
-        if checkpoint != state.checkpoint:
-            state = state.updated(checkpoint=checkpoint, failures=0)
+        if (newest := self.log.newest) is not None and newest.folder != state.checkpoint:
+            files[MANIFEST_FILE] = (self._write(encode_manifest(newest)),)
+            state = state.updated(checkpoint=newest.folder, failures=0)
+        elif MANIFEST_FILE in self._files:
+            files[MANIFEST_FILE] = self._files[MANIFEST_FILE]
         if files != self._files:
             state = state.updated(index=self._write(Index(files=files).model_dump_json().encode()))
         if state == self.state:
             return
         self.stored.write_state(state)
         self.state, self._files = state, files
-        if checkpoint is not None:
-            self.inheritable.intersection_update({checkpoint})
         used = [*filter(None, [state.index]), *(part for one in files.values() for part in one)]
         self._parts = {part.digest: part for part in used}
-        self._seen = {name: self._seen[name] for name in files}
+        self._seen = {name: self._seen[name] for name in opened}
         with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
             self.stored.delete_unused(state.tenure, used)
-
-    def _open_checkpoint(
-        self, stack: contextlib.ExitStack
-    ) -> tuple[str | None, dict[str, BinaryIO]]:
-        """Open the files of the newest checkpoint, and return its name and the files.
-
-        Open files stay readable even if the driver deletes the checkpoint during the upload.
-        """
-        parent = self.directory / CHECKPOINTS_DIR
-        while newest := list_checkpoints(parent)[:1]:
-            self.inheritable.add(newest[0].name)  # before the check that it is still the newest
-            with contextlib.suppress(FileNotFoundError):
-                files: dict[str, BinaryIO] = {
-                    str(path.relative_to(self.directory)): stack.enter_context(path.open("rb"))
-                    for path in sorted(newest[0].iterdir())
-                }
-                if newest == list_checkpoints(parent)[:1]:  # so it was not being deleted
-                    return newest[0].name, files
-        return None, {}
 
     def _upload(self, name: str, file: BinaryIO) -> tuple[Part, ...]:
         status = os.fstat(file.fileno())
@@ -149,6 +170,14 @@ class RunWriter:
             self._parts[part.digest] = part
         self.transferred += 1
         return self._parts[part.digest]
+
+
+@contextlib.contextmanager
+def _skipping_damage() -> Iterator[None]:
+    try:
+        yield
+    except BlobUnavailable as error:
+        log.warning("%s: the run continues without that file", error)
 
 
 @dataclass(eq=False, repr=False)

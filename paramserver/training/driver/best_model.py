@@ -1,7 +1,7 @@
 """Keep a run's best-model file consistent with its checkpoints.
 
 The best model is written after each validation that improves, and checkpoints only periodically, so
-after a crash the file may be newer than the checkpoint. Each checkpoint therefore hard-links the best
+after a crash the file may be newer than the checkpoint. Each checkpoint therefore includes the best
 model as of its snapshot. A validation may replace that model while the checkpoint is being written,
 so it is pinned under a second name, `PINNED_FILE`, until then.
 """
@@ -9,15 +9,17 @@ so it is pinned under a second name, `PINNED_FILE`, until then.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import shutil
 from pathlib import Path
 
 from paramserver.base import echo, open_atomic
-from paramserver.checkpoint import Checkpoint, read_json_metadata
-from paramserver.errors import NotReady
+from paramserver.checkpoint import BEST_FILE, Checkpoint, read_json_metadata
+from paramserver.errors import BadCheckpoint
 
-BEST_FILE = "best.safetensors"
+log = logging.getLogger(__name__)
+
 PINNED_FILE = f".{BEST_FILE}"
 VALIDATION_KEY = "validation"
 """The metadata key under which a best-model file stores its validation result as JSON."""
@@ -71,27 +73,10 @@ def link(source: Path, target: Path) -> None:
                 shutil.copyfileobj(original, copy)
 
 
-def replace(source: Path, target: Path) -> None:
-    """Like `link`, but atomically replace any ``target``.
-
-    Raises:
-        NotReady: The file cannot be written.
-    """
-    staged = target.with_name(f".{target.name}.link")
-    try:
-        staged.unlink(missing_ok=True)
-        link(source, staged)
-        staged.replace(target)
-        staged.unlink(missing_ok=True)  # renaming does nothing if both are the same file
-    except OSError as error:
-        raise NotReady(f"cannot write {target}: {error.strerror}") from error
-
-
-def restore_best(checkpoint: Checkpoint, origin: Path, directory: Path) -> None:
+def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
     """Put the best model as of a checkpoint into ``directory``.
 
-    ``origin`` is the directory of the checkpoint's run. A different best model, left by an abandoned
-    attempt, is renamed rather than deleted.
+    A different best model, left by an abandoned attempt, is renamed rather than deleted.
     """
     validation, target = checkpoint.run["early_stopping"]["best"], directory / BEST_FILE
     current = read_validation(target)
@@ -101,7 +86,12 @@ def restore_best(checkpoint: Checkpoint, origin: Path, directory: Path) -> None:
         epoch = f"epoch-{current['epoch']}" if current is not None else "unknown"
         renamed = target.rename(directory / f"best-{epoch}.safetensors")
         echo(f"{target} belongs to an abandoned attempt: renamed to {renamed.name}")
-    _link_match(validation, [origin / BEST_FILE, checkpoint.directory / BEST_FILE], target)
+    _link_match(validation, [checkpoint.home / BEST_FILE], target)
+    if not target.exists() and BEST_FILE in checkpoint.manifest.opaque:
+        try:
+            checkpoint.fetch(BEST_FILE, target)
+        except BadCheckpoint as error:
+            log.warning("%s: the run has no best model until its validation loss improves", error)
 
 
 def _link_match(validation: object, candidates: list[Path], target: Path) -> None:

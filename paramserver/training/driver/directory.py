@@ -8,26 +8,12 @@ import os
 import shlex
 from pathlib import Path
 
-from paramserver.checkpoint import CHECKPOINTS_DIR, MODEL_FILE, Checkpoint
+from paramserver.checkpoint import MODEL_FILE, has_checkpoints
 from paramserver.errors import UserError
 from paramserver.training.result import RESULT_FILE
 
 RUNS = Path("runs")
 LOCK_FILE = ".lock"
-
-
-def run_directory(run: str, checkpoint: Checkpoint | None) -> Path:
-    """Return a run's default directory: the one that holds its checkpoint, else ``runs/NAME``."""
-    home = owning_directory(checkpoint) if checkpoint is not None else None
-    if home is not None:
-        return home
-    return RUNS / (checkpoint.spec.name if checkpoint is not None else run)
-
-
-def owning_directory(checkpoint: Checkpoint) -> Path | None:
-    """Return the run directory that contains a checkpoint; None if it was copied elsewhere."""
-    parent = checkpoint.directory.parent
-    return parent.parent if parent.name == CHECKPOINTS_DIR else None
 
 
 def is_locked(directory: Path) -> bool:
@@ -135,7 +121,7 @@ class RunDirectory:
                     os.close(lock)
         if fresh:
             self.track(lock_file)
-        occupied = (self.path / MODEL_FILE).exists() or any(self.path.glob(f"{CHECKPOINTS_DIR}/*"))
+        occupied = (self.path / MODEL_FILE).exists() or has_checkpoints(self.path)
         if occupied and not self._resuming:
             raise UserError(
                 f"{self.path} holds another run: choose another --output, or continue with "

@@ -16,6 +16,7 @@ from paramserver.base import (
     pluralize,
     root_cause,
 )
+from paramserver.checkpoint import BEST_FILE, RunLog, open_log
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.cluster import MAX_QUEUED_RUNS, STARVED, MemberInfo
 from paramserver.cluster.messages import Probe
@@ -35,7 +36,6 @@ from paramserver.scheduler import EVAL_RANGE_SIZE, RunDocument, epoch_ends, micr
 from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
-from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.ownership import (
     can_adopt,
     read_submitted,
@@ -84,7 +84,7 @@ class Driver:
         listener: StateListener,
         poll_peers: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.plan, self.output = plan, output
+        self.plan, self.output = replace(plan, log=plan.log or RunLog(open_log(output))), output
         self.started = False
         self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
         self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
@@ -176,6 +176,7 @@ class Driver:
         """
         result.approximation = self._spec.approximation
         await self._submit()
+        saver = None
         try:
             checkpoint = self.plan.resume.checkpoint if self.plan.resume is not None else None
             self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
@@ -190,6 +191,8 @@ class Driver:
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         finally:
+            if saver is not None:
+                saver.close()
             await self._withdraw()
         return result
 
@@ -218,8 +221,6 @@ class Driver:
         elif result.steps and self._can_resume(result):
             directory, _ = await saver.checkpoint()
             result.checkpoint = str(directory) if directory is not None else None
-        if result.checkpoint is not None:
-            await saver.release_storage(Path(result.checkpoint))
 
     def _can_resume(self, result: Result) -> bool:
         """Return True if a failed run should get a final checkpoint, so that it can be resumed.

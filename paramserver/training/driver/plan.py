@@ -6,23 +6,13 @@ import re
 import secrets
 import shlex
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from paramserver.base import Floats, aligned
-from paramserver.checkpoint import (
-    CHECKPOINTS_DIR,
-    MODEL_FILE,
-    Checkpoint,
-    MappedRows,
-    RowSource,
-    StoredSlices,
-    TableState,
-    list_checkpoints,
-    next_attempt,
-)
+from paramserver.base import Floats
+from paramserver.checkpoint import Checkpoint, MappedRows, RunLog, has_checkpoints, run_location
 from paramserver.config import RunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.task import Task
@@ -39,39 +29,24 @@ MUTABLE_ON_RESUME = (
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """A checkpoint that is ready to be restored.
+    """A checkpoint to resume from, and what the resumed run does differently.
 
     Attributes:
-        checkpoint: The checkpoint on disk.
-        table: Its weights and optimizer state, in memory or in the storage.
-        attempt: The number of the attempt that resumes from it.
-        batch_size: The minibatch size to continue with.
+        checkpoint: The checkpoint.
+        batch_size: The minibatch size to continue with; None for the checkpoint's.
         overrides: Settings that differ from the checkpoint's, as ``key=value`` for ``--set``.
-        rows: Its rows, which are mapped, not loaded.
     """
 
     checkpoint: Checkpoint
-    table: TableState | StoredSlices
-    attempt: int
-    batch_size: int
+    batch_size: int | None = None
     overrides: tuple[str, ...] = ()
-    rows: Sequence[RowSource] = ()
 
-    @classmethod
-    def load(cls, checkpoint: Checkpoint, task: Task, output: Path) -> Resume:
-        """Load a checkpoint for an attempt numbered above all attempts in the directory ``output``.
-
-        Raises:
-            BadCheckpoint: Its model file is corrupt or does not match ``task``.
-        """
-        attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
-        if checkpoint.stored is not None:
-            return cls(checkpoint, checkpoint.stored, attempt, int(checkpoint.run["batch_size"]))
-        weights = aligned(checkpoint.spec.table.size)
-        weights[:] = task.load(checkpoint.directory / MODEL_FILE)
-        table = TableState(weights, checkpoint.states(), checkpoint.versions)
-        batch_size = int(checkpoint.run["batch_size"])
-        return cls(checkpoint, table, attempt, batch_size, rows=checkpoint.rows())
+    def fall_back(self, damage: BadCheckpoint) -> Resume:
+        """Return the same from the checkpoint before; see `Checkpoint.previous`. Blocks."""
+        damaged, older = self.checkpoint, self.checkpoint.previous(damage)
+        # The rate may have been changed for this attempt, and the older checkpoint must not undo that.
+        run = {**older.run, "learning_rate": damaged.run["learning_rate"]}
+        return replace(self, checkpoint=replace(older, run=run, home=damaged.home))
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,15 +63,15 @@ class Plan(Generic[T]):
         rows: With ``weights``, the initial rows by sparse table. Those of another dimension are
             ignored.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
+        log: Where the checkpoints go. By default, the driver puts them in the run's directory.
         url: Where the run's directory is uploaded to, if anywhere.
+        upload: With ``url``, uploads the files that a checkpoint needs. It blocks.
         script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
         pause_timeout: See `RunSpec.pause_timeout`.
         tenure: See `RunSpec.tenure`. Above 0, the driver continues the cluster's attempt if it can, and
             leaves it to its caller to `withdraw` the run once the model is safe.
         restores_best: True if the run's result depends on the file of its best model.
-        model_info: Returns the `MODEL_INFO_FILE` of a checkpoint that has no model file.
-        inheritable: Returns the names of the checkpoints that a driver who takes the run over may
-            resume from. Their slices stay in the storage.
+        model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
     """
 
     task: T
@@ -107,13 +82,14 @@ class Plan(Generic[T]):
     weights: Floats | None = None
     rows: Mapping[str, MappedRows] = field(default_factory=dict)
     cluster_options: tuple[str, ...] = ()
+    log: RunLog | None = None
     url: str | None = None
+    upload: Callable[[], None] | None = None
     script: tuple[str, ...] = ()
     pause_timeout: float | None = None
     tenure: int = 0
     restores_best: bool = False
-    model_info: Callable[[], bytes] = lambda: b"{}"
-    inheritable: Callable[[], Iterable[str]] = tuple
+    model_info: Callable[[], bytes] | None = None
 
     def spec(
         self,
@@ -149,12 +125,27 @@ class Plan(Generic[T]):
             update={
                 **{key: getattr(spec, key) for key in MUTABLE_ON_RESUME},
                 "table": _with_optimizers(self.resume.checkpoint, spec.table),
-                "batch_size": self.resume.batch_size,
-                "attempt": self.resume.attempt,
+                "batch_size": self.resume.batch_size
+                or int(self.resume.checkpoint.run["batch_size"]),
+                "attempt": old.attempt + 1,
                 "resumed": True,
                 "driver": None,
             }
         )
+
+    def latest_resume(self) -> Resume | None:
+        """Return the checkpoint for a restart of the run, or None if it has none. Blocks.
+
+        Until a resumed run has written a checkpoint, this is the one that it resumed from, even if the
+        log has newer ones of an abandoned attempt.
+
+        Raises:
+            BadCheckpoint: All checkpoints are damaged.
+        """
+        if self.log is None or (self.resume is not None and self.log.newest is None):
+            return self.resume
+        checkpoint = self.log.latest()
+        return Resume(checkpoint) if checkpoint is not None else self.resume
 
     def resume_command(self, output: Path, *options: str) -> str | None:
         """Return the shell command that resumes the run in ``output``; None without a checkpoint.
@@ -162,19 +153,15 @@ class Plan(Generic[T]):
         Until this attempt has written a checkpoint, the command repeats the attempt's overrides.
         ``options`` are appended and take precedence.
         """
-        saved, resume = list_checkpoints(output / CHECKPOINTS_DIR), self.resume
-        source, overrides = output, tuple[str, ...]()
-        if resume is not None and not list_checkpoints(output / CHECKPOINTS_DIR, resume.attempt):
-            overrides = resume.overrides
-            if not saved or saved[0].name != resume.checkpoint.directory.name:
-                source = resume.checkpoint.directory
-        elif not saved:
+        has_written = self.log is not None and self.log.newest is not None
+        location, overrides = ["--resume", self.url or str(output)], tuple[str, ...]()
+        if self.resume is not None and not has_written:
+            checkpoint, overrides = self.resume.checkpoint, self.resume.overrides
+            source = run_location(checkpoint.directory)
+            location = ["--resume", str(checkpoint.directory if checkpoint.is_named else source)]
+            location += ["--output", str(self.url)] if self.url not in (None, str(source)) else []
+        elif not has_written and not has_checkpoints(output):
             return None
-        location = ["--resume", str(source)]
-        if self.url is not None:
-            location = (
-                ["--resume", self.url] if source == output else [*location, "--output", self.url]
-            )
         verb = "run" if self.script else "train"
         command = ["paramserver", verb, *location, *self.cluster_options]
         given = {option.partition("=")[0] for option in options}
@@ -204,14 +191,6 @@ def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
         )
     rows = {n: one.model_copy(update={"seed": old.rows[n].seed}) for n, one in new.rows.items()}
     return old.model_copy(update={"optimizer": new.optimizer, "rows": rows})
-
-
-def needs_storage(checkpoint: Checkpoint) -> BadCheckpoint:
-    """Return the error for resuming from stored slices on a cluster that has no storage."""
-    return BadCheckpoint(
-        f"checkpoint {checkpoint.directory} has its weights in cluster.storage: resume it with "
-        "--join or --zookeeper, on a cluster that has the same storage and name"
-    )
 
 
 def new_run_name(prefix: str) -> str:

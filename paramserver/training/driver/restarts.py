@@ -1,18 +1,14 @@
-"""Restart a run from its latest checkpoint when all replicas of a slice are lost."""
+"""Restarts a run if all replicas of a slice are lost, or if the checkpoint that it loads is damaged."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from pathlib import Path
 
 from paramserver.base import echo
-from paramserver.checkpoint import CHECKPOINTS_DIR, list_checkpoints, load_latest
 from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.driver.driver import Driver
-from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.result import Result
-from paramserver.training.task import Task
 
 
 async def drive(
@@ -34,8 +30,10 @@ async def drive(
     Raises:
         SlicesLost: Slices were lost with no restarts left, or while the run was stopping. The
             message includes the command that resumes the run.
+        BadCheckpoint: No intact checkpoint is left to resume from.
         ParamserverError: See `Driver.run`.
     """
+    loop = asyncio.get_running_loop()
     while True:
         on_driver(driver)
         try:
@@ -44,8 +42,13 @@ async def drive(
             if driver.stopping or result.restarts >= restarts:
                 raise SlicesLost(f"{error}; {_advice(driver)}") from error
             lost = str(error)
-        loop = asyncio.get_running_loop()
-        resume = await loop.run_in_executor(None, latest_resume, driver.plan, driver.output)
+        except BadCheckpoint as error:
+            if driver.started or driver.plan.resume is None:
+                raise
+            older = await loop.run_in_executor(None, driver.plan.resume.fall_back, error)
+            driver = driver.next_attempt(older)
+            continue
+        resume = await loop.run_in_executor(None, driver.plan.latest_resume)
         if driver.stopping:  # a stop was requested while the checkpoint loaded
             raise SlicesLost(f"{lost}; {_advice(driver)}")
         result.restarts += 1
@@ -54,24 +57,6 @@ async def drive(
         )
         echo(f"{lost}; {action} (restart {result.restarts}/{restarts})")
         driver = driver.next_attempt(resume)
-
-
-def latest_resume(plan: Plan[Task], output: Path) -> Resume | None:
-    """Load the run's latest checkpoint; return None if it has none.
-
-    A resumed run ignores checkpoints of earlier attempts that are newer than the one it resumed from.
-
-    Raises:
-        BadCheckpoint: All checkpoints are corrupt.
-    """
-    since = plan.resume.attempt if plan.resume is not None else 0
-    if list_checkpoints(output / CHECKPOINTS_DIR, since):
-        try:
-            return Resume.load(load_latest(output, echo, since), plan.task, output)
-        except BadCheckpoint:
-            if plan.resume is None:
-                raise
-    return plan.resume
 
 
 def _advice(driver: Driver) -> str:

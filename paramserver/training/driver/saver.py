@@ -1,4 +1,4 @@
-"""Write a run's checkpoints, its best model and its final model."""
+"""Decides when a run is checkpointed, and writes its best model and its final model."""
 
 from __future__ import annotations
 
@@ -6,37 +6,35 @@ import asyncio
 import contextlib
 import json
 import logging
-import shutil
-from collections.abc import Callable, Mapping
+import tempfile
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from paramserver.base import MIN_RETRY_DELAY, Floats, PauseAwareClock, cancel_and_wait
+from paramserver.base import (
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+    Floats,
+    PauseAwareClock,
+    cancel_and_wait,
+    write_atomic,
+)
 from paramserver.checkpoint import (
-    CHECKPOINTS_DIR,
+    BEST_FILE,
     MODEL_FILE,
-    STORED_SUFFIX,
+    MODEL_INFO_FILE,
     Checkpoint,
     Checkpointer,
-    PinnedRows,
-    Snapshot,
-    SnapshotClient,
-    StoredSlices,
-    TableState,
-    attempt_and_step,
-    checkpoint_name,
-    dense_part,
-    list_checkpoints,
-    load,
-    step_of,
-    write,
-    write_rows,
+    ModelExport,
+    RunLog,
+    open_log,
 )
-from paramserver.client import PulledTable
+from paramserver.client import PulledTable, TableClient
 from paramserver.config import RunSpec
 from paramserver.errors import (
     BadCheckpoint,
+    LockLost,
     Moved,
     NotReady,
     ParamserverError,
@@ -45,32 +43,30 @@ from paramserver.errors import (
     StorageFailed,
     TryAgain,
     UnknownTable,
-    Unsupported,
 )
 from paramserver.scheduler.messages import BestModelSaved, BestWeights, CheckpointDone
 from paramserver.training.context import PeerContext, run_router
 from paramserver.training.driver import best_model
-from paramserver.training.driver.best_model import BEST_FILE
-from paramserver.training.driver.directory import run_directory
-from paramserver.training.driver.plan import Plan, needs_storage
-from paramserver.training.driver.stored_checkpoints import StoredCheckpoints
+from paramserver.training.driver.plan import Plan
 from paramserver.training.result import RESULT_FILE, Result
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver, SparseTask, Task
 from paramserver.training.worker.rows import RowCall, RowFetcher
 
 log = logging.getLogger(__name__)
 
-MAX_FINAL_READS = 10
-"""How often the driver tries to read the final rows. Each failure of a shard restarts the read."""
-MAX_STORE_TRIES = 3
-"""How often a checkpoint in the storage is tried. Each failover of a primary aborts a try."""
+T = TypeVar("T")
+
+MAX_TRIES = 3
+"""How often a checkpoint is tried while the run trains. Each failover of a primary aborts a try."""
+MAX_FINAL_TRANSFERS = 10
+"""How often the driver starts to transfer the final weights, even if it has no time left to wait."""
+_TRANSIENT = (RequestFailed, NotReady, Moved)
 
 
 class RunSaver:
     """The only writer of model files and checkpoints during one attempt of a run.
 
-    On a cluster with storage, the shards write the slices of periodic checkpoints. All others are
-    portable: they pass through this process, and the run's directory has the whole of them.
+    Call `close` when the attempt has ended.
 
     Args:
         plan: The run's task, checkpoint settings and starting point.
@@ -88,36 +84,30 @@ class RunSaver:
         output: Path,
         solver: RunSolver | None,
     ) -> None:
+        assert plan.log is not None
         self._plan, self._spec, self._peer, self._output = plan, spec, peer, output
-        self._solver = solver
+        self._log, self._solver = plan.log, solver
         self._resume, self._weights = plan.resume, plan.weights
         self._loop = asyncio.get_running_loop()
-        self._client = SnapshotClient(run_router(peer, spec), peer.me)
-        self._checkpointer = Checkpointer(
-            spec,
-            peer.pool,
-            self._client,
-            self._scheduler,
-            output / CHECKPOINTS_DIR,
-            self._write_checkpoint_files,
-            keep=plan.keep_checkpoints,
-        )
-        resumed = plan.resume.checkpoint.stored if plan.resume is not None else None
-        self._storage = StoredCheckpoints(spec, peer, resumed)
+        self._blocking = partial(self._loop.run_in_executor, None)
+        self._client = TableClient(run_router(peer, spec), peer.me)
+        self._checkpointer = Checkpointer(spec, self._client.router, self._scheduler, output)
+        self.close = self._checkpointer.close
         self._best_pass: int | None = None
         self._saving: asyncio.Task[None] | None = None
         self._saved_at = self._loop.time()
+        self._transfers = 0  # the snapshots that were pinned
 
     def _scheduler(self) -> str:
         return self._peer.runs.address(self._spec.name)
 
-    def _pin_rows(self) -> contextlib.AbstractAsyncContextManager[PinnedRows | None]:
-        return self._client.pin_rows() if self._spec.table.rows else contextlib.nullcontext()
-
     async def restore(self, *, initializing: bool) -> None:
-        """Upload the attempt's starting weights or checkpoint if the run is ``initializing``.
+        """Load the attempt's starting weights or checkpoint if the run is ``initializing``.
 
         The run's directory keeps the previous attempt's result until this has succeeded.
+
+        Raises:
+            BadCheckpoint: The checkpoint is damaged.
         """
         if self._weights is not None and initializing:
             await self._checkpointer.warm_start(self._weights, self._plan.rows)
@@ -125,28 +115,14 @@ class RunSaver:
         if self._resume is None:
             return
         checkpoint = self._resume.checkpoint
-        if initializing and isinstance(self._resume.table, StoredSlices):
-            await self._load(checkpoint, self._resume.table)
-        elif initializing and isinstance(self._resume.table, TableState):
-            await self._checkpointer.restore(checkpoint, self._resume.table, self._resume.rows)
+        if initializing:
+            await self._checkpointer.restore(checkpoint)
+        await self._blocking(best_model.restore_best, checkpoint, self._output)
         self._resume = None
         self._saved_at = self._loop.time()
         (self._output / RESULT_FILE).unlink(missing_ok=True)
-        paths = run_directory("", checkpoint), self._output
-        await self._loop.run_in_executor(None, best_model.restore_best, checkpoint, *paths)
 
-    async def _load(self, checkpoint: Checkpoint, stored: StoredSlices) -> None:
-        """Have the shards load a checkpoint from the storage, and resume the run from it."""
-        try:
-            await self._storage.load(stored)
-        except Unsupported:
-            raise needs_storage(checkpoint) from None
-        except BadCheckpoint as error:
-            raise BadCheckpoint(
-                f"checkpoint {checkpoint.directory}: {error}: check that the cluster has the storage "
-                "that it was written to, or resume from another checkpoint"
-            ) from None
-        await self._checkpointer.resume(checkpoint, stored.updates)
+    # Checkpoints
 
     def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
         """Start checkpoint ``number`` in ``group`` if it is due or requested, and none is in progress.
@@ -158,16 +134,13 @@ class RunSaver:
         if not requested and self._loop.time() - self._saved_at < self._plan.checkpoint_interval:
             return
         if self._solver is not None:
-            self._solver.checkpoint_next(lambda: self._save(number, portable=True))
+            self._solver.checkpoint_next(lambda: self._save_and_report(number))
         else:
-            # A user who requests a checkpoint, or whose output is a URL, wants to use the checkpoint
-            # outside this cluster, so it must not depend on the cluster's storage.
-            portable = requested or self._plan.url is not None or not self._storage.available
-            self._saving = group.create_task(self._save(number, portable=portable))
+            self._saving = group.create_task(self._save_and_report(number))
 
-    async def _save(self, number: int, *, portable: bool) -> None:
+    async def _save_and_report(self, number: int) -> None:
         """Write a checkpoint while training continues, and report the outcome to the scheduler."""
-        directory, error = await self.checkpoint(portable=portable)
+        directory, error = await self.checkpoint()
         self._saved_at = self._loop.time()
         path = str(directory.absolute()) if directory is not None else None
         done = CheckpointDone(self._spec.name, number, path, error)
@@ -176,142 +149,90 @@ class RunSaver:
         except ParamserverError as failure:
             log.debug("could not report the checkpoint to the scheduler: %s", failure)
 
-    async def checkpoint(self, *, portable: bool = True) -> tuple[Path | None, str | None]:
+    async def checkpoint(self) -> tuple[Path | None, str | None]:
         """Write a checkpoint, unless the weights have diverged.
-
-        Args:
-            portable: False to have the shards write the slices to the storage.
 
         Returns:
             The checkpoint's directory and None, or None and the reason for the failure.
+
+        Raises:
+            LockLost: Another driver has taken over the run's checkpoints.
         """
-        try:
-            if not portable:
-                return await self._store_and_collect(), None
-            async with self._pin_rows() as rows:
-                snapshot = await self._snapshot(rows)
-                await self._check_divergence(snapshot.table.weights)
-                return await self._checkpointer.write(snapshot), None
-        except ParamserverError as error:
-            log.warning("checkpoint skipped: %s", error)
-            return None, str(error)
-
-    async def _check_divergence(self, weights: Floats) -> None:
-        if await self._has_diverged(weights):
-            raise TryAgain("the loss has exploded; keeping the earlier checkpoints")
-
-    async def _has_diverged(self, weights: Floats) -> bool:
-        task, table = self._plan.task, self._spec.table
-        if not table.rows or not isinstance(task, SparseTask):
-            return await self._loop.run_in_executor(None, task.has_diverged, weights)
-        rows, call = RowFetcher(table, self._client), RowCall(None, training=False)
-        return await rows.serve(call, partial(task.has_diverged_with_rows, weights, rows), None)
-
-    async def _store_and_collect(self) -> Path:
-        """Write a checkpoint to the storage, and delete obsolete checkpoints and failed tries."""
         tries = 0
         while True:
-            tries, revision = tries + 1, self._peer.view.map.revision
+            tries, revision, transfers = tries + 1, self._peer.view.map.revision, self._transfers
             try:
-                directory = await self._store()
+                return (await self._save(self._log, final=False)).directory, None
+            except LockLost:
+                raise
             except ParamserverError as error:
-                is_full = isinstance(error, StorageFailed)
-                await self._collect(make_room=is_full)
-                may_pass = isinstance(error, RequestFailed | NotReady | Moved) and not is_full
-                if not may_pass or tries == MAX_STORE_TRIES:
-                    raise
-                await self._peer.maps.wait_for_newer(revision, self._spec.timeout)
-            else:
-                await self._collect()
-                return directory
+                was_interrupted = isinstance(error, _TRANSIENT) and self._transfers > transfers
+                if tries == MAX_TRIES or not was_interrupted or isinstance(error, StorageFailed):
+                    log.warning("checkpoint skipped: %s", error)
+                    return None, str(error)
+            await self._peer.maps.wait_for_newer(revision, self._spec.timeout)
 
-    async def _store(self) -> Path:
-        """Have the shards write a snapshot, and commit it with the scheduler's state."""
-        spec, parent = self._spec, self._output / CHECKPOINTS_DIR
-        async with self._storage.session():
-            await self._pin_best(None)
-            run, pinned = await self._checkpointer.take_with(self._storage.pin)
-            await self._pin_best(_best_validation(run))
-            for stored in (False, True):  # a run that has not advanced is not written again
-                name = checkpoint_name(spec.name, spec.attempt, step_of(run), stored=stored)
-                if (parent / name).exists():
-                    (self._output / best_model.PINNED_FILE).unlink(missing_ok=True)
-                    return parent / name
-            slices = await self._storage.write(pinned, step_of(run))
-        if spec.table.size <= MAX_PROBED_PARAMETERS:
-            await self._check_divergence(await self._storage.read_weights(slices))
+    async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
+        """Try once to write a checkpoint. A ``final`` one is written even if the loss has exploded."""
 
-        def write_files(path: Path) -> None:
-            path.write_bytes(self._plan.model_info())
-            self._link_best(run, path.parent)
+        async def before_commit(checkpoint: Checkpoint) -> None:
+            if not final:
+                await self._check_divergence(checkpoint)
+            if run_log is self._log and self._plan.upload is not None:
+                await self._blocking(self._plan.upload)
 
-        commit = partial(write, keep=self._plan.keep_checkpoints)
-        try:
-            return await self._loop.run_in_executor(
-                None, commit, parent, spec, run, slices, write_files
-            )
-        finally:
-            if (parent / name).exists():  # also after an error that followed the rename
-                self._storage.keep(slices)
-
-    async def _collect(self, *, make_room: bool = False) -> None:
-        """Delete the slices in the storage that no checkpoint refers to.
-
-        With ``make_room``, first delete all stored checkpoints except the newest.
-        """
-        with contextlib.suppress(OSError, ParamserverError):  # the next checkpoint tries again
-            saved = list_checkpoints(self._output / CHECKPOINTS_DIR)
-            current = [one for one in saved if attempt_and_step(one)[0] == self._spec.attempt]
-            if make_room and current:
-                await self._remove_stored(saved[1:])
-            keep = [one.name for one in saved if one.suffix == STORED_SUFFIX and one.exists()]
-            step = attempt_and_step(current[0])[1] if current else 0
-            await self._storage.collect(step, [*keep, *self._plan.inheritable()])
-
-    async def release_storage(self, checkpoint: Path) -> None:
-        """Delete the run's checkpoints in the storage, now that the portable ``checkpoint`` exists.
-
-        They are kept if the weights in ``checkpoint`` have diverged.
-        """
-        if self._plan.tenure or not self._storage.available:
-            return  # the shard that hosts a detached run does it, when the checkpoint is stored
-        try:
-            saved = list_checkpoints(checkpoint.parent)
-            stored = [one for one in saved if one.suffix == STORED_SUFFIX]
-            if stored and self._spec.table.size <= MAX_PROBED_PARAMETERS:
-                # A run that is stopped gets its checkpoint, even if it is stopped for diverging.
-                model = checkpoint / MODEL_FILE
-                weights = await self._loop.run_in_executor(None, self._plan.task.load, model)
-                if await self._has_diverged(weights):
-                    log.warning("the loss has exploded: keeping the checkpoint %s", stored[0])
-                    return
-            await self._remove_stored(stored)
-            await self._storage.collect(attempt_and_step(checkpoint)[1] + 1, ())
-        except (OSError, ParamserverError) as error:
-            log.warning("the run's old checkpoints remain in the storage: %s", error)
-
-    async def _remove_stored(self, checkpoints: list[Path]) -> None:
-        for directory in checkpoints:
-            if directory.suffix == STORED_SUFFIX:
-                await self._loop.run_in_executor(None, shutil.rmtree, directory)
-
-    async def _snapshot(self, rows: PinnedRows | None) -> Snapshot:
-        """Take a snapshot of the run's table and scheduler state for a checkpoint.
-
-        If a solver was interrupted, its best weights replace the table's weights in the snapshot.
-        """
         await self._pin_best(None)
-        snapshot = await self._checkpointer.take_snapshot(rows)
-        await self._pin_best(_best_validation(snapshot.run))
-        if self._solver is not None and self._solver.weights is not None:
-            snapshot.table.weights[:] = self._solver.weights
-        return snapshot
+        with contextlib.ExitStack() as stack:
+
+            async def opaque_files(run: Mapping[str, Any]) -> list[Path]:
+                self._transfers += 1
+                best = run["early_stopping"]["best"]
+                await self._pin_best(best)
+                return await self._blocking(self._write_opaque_files, stack, best)
+
+            keep = self._plan.keep_checkpoints
+            return await self._checkpointer.save(
+                run_log, opaque_files, before_commit, keep=keep, training=not final
+            )
 
     async def _pin_best(self, validation: object) -> None:
         try:
-            await self._loop.run_in_executor(None, best_model.pin_best, self._output, validation)
+            await self._blocking(best_model.pin_best, self._output, validation)
         except (OSError, NotReady) as error:
             log.debug("could not pin the best model for the checkpoint: %s", error)
+
+    def _write_opaque_files(self, stack: contextlib.ExitStack, best: object) -> list[Path]:
+        """Write a checkpoint's opaque files into a temporary folder, which ``stack`` deletes."""
+        try:
+            folder = tempfile.TemporaryDirectory(prefix=".checkpoint-", dir=self._output)
+            directory = Path(stack.enter_context(folder))
+            if self._plan.model_info is not None:
+                write_atomic(directory / MODEL_INFO_FILE, self._plan.model_info())
+            if self._solver is not None:
+                self._solver.write_state(directory)
+            best_model.link_best(best, self._output, directory / BEST_FILE)
+            (self._output / best_model.PINNED_FILE).unlink(missing_ok=True)
+        except (OSError, NotReady) as error:
+            raise StorageFailed(f"cannot write a checkpoint in {self._output}: {error}") from error
+        return sorted(directory.iterdir())
+
+    async def _check_divergence(self, checkpoint: Checkpoint) -> None:
+        task, table = self._plan.task, self._spec.table
+        if table.size > MAX_PROBED_PARAMETERS or self._spec.runs_script:
+            return
+        with self._checkpointer.new_export() as export:
+            await self._checkpointer.export_checkpoint(checkpoint, export, rows=False)
+            weights = export.weights()
+        if table.rows and isinstance(task, SparseTask):
+            rows, call = RowFetcher(table, self._client), RowCall(None, training=False)
+            probe = partial(task.has_diverged_with_rows, weights, rows)
+            has_diverged = await rows.serve(call, probe, None)
+        else:
+            has_diverged = await self._blocking(task.has_diverged, weights)
+        if has_diverged:
+            raise TryAgain("the loss has exploded; keeping the earlier checkpoints")
+
+    # Models
 
     async def save_best(self, best: BestWeights) -> None:
         """Write the weights of the best validation so far. The scheduler pauses training meanwhile."""
@@ -321,26 +242,24 @@ class RunSaver:
         metadata = {best_model.VALIDATION_KEY: json.dumps(validation)}
         reporting = asyncio.create_task(self._report_download(pass_id))
         try:
-            async with self._pin_rows() as rows:
-                if (weights := await self._pull_best(step, rows)) is None:
+            with self._checkpointer.new_export() as export:
+                if (weights := await self._download_best(step, export)) is None:
                     return
-                try:
-                    await self._write_model(self._output / BEST_FILE, weights, rows, metadata)
-                except NotReady as error:
-                    log.warning("best model not saved: %s", error)
+                await self._write_model(BEST_FILE, export, weights, metadata)
+        except StorageFailed as error:
+            log.warning("best model not saved: %s", error)
         finally:
             await cancel_and_wait(reporting)
         saved = BestModelSaved(self._spec.name, pass_id)
         await self._peer.pool.request(self._scheduler(), saved, timeout=self._spec.timeout)
         self._best_pass = pass_id
 
-    async def _pull_best(self, step: int | None, rows: PinnedRows | None) -> Floats | None:
-        """Pull the weights of ``step`` in order to save them as the best model.
+    async def _download_best(self, step: int | None, export: ModelExport) -> Floats | None:
+        """Return the dense weights of ``step``, and collect the rows of that step in ``export``.
 
-        If ``rows`` is given, the sparse tables are pinned at the same step. Return None if training has
-        already moved past that step.
+        Return None if training has already moved past that step.
         """
-        if rows is None:
+        if not self._spec.table.rows:
             table = PulledTable(self._spec.table)
             if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):
                 return None
@@ -348,25 +267,30 @@ class RunSaver:
                 return table.weights
         else:
             try:
-                return (await self._client.snapshot(step, overdue=lambda: True, rows=rows)).weights
+                async with self._checkpointer.snapshots.session(export=True) as pin:
+                    snapshot = await pin(step, overdue=lambda: True)
+                    await self._checkpointer.export_snapshot(snapshot, export)
+                return await self._blocking(export.weights)
             except UnknownTable:
                 raise
+            except Moved as error:
+                raise NotReady(str(error)) from None  # the driver then tries again
             except Rejected as error:
                 log.debug("cannot take a snapshot of step %s: %s", step, error)
         log.warning("best model not saved: training continued before it was pulled")
         return None
 
     async def _write_model(
-        self, path: Path, weights: Floats, rows: PinnedRows | None, metadata: Mapping[str, str]
+        self, name: str, export: ModelExport, weights: Floats, metadata: Mapping[str, str]
     ) -> None:
-        """Write a model file atomically; raises like `write_rows`."""
+        """Write a model file into the run's directory atomically, or raise `StorageFailed`."""
         save = self._plan.task.save
-        if rows is None:
-            await self._loop.run_in_executor(None, save, path, weights, metadata)
-            return
-        with dense_part(path) as dense:
-            await self._loop.run_in_executor(None, save, dense, weights, metadata)
-            await write_rows(rows, self._spec.table, dense, path)
+        try:
+            await self._blocking(
+                export.save, self._output / name, lambda path: save(path, weights, metadata)
+            )
+        except NotReady as error:
+            raise StorageFailed(str(error)) from error
 
     async def _report_download(self, pass_id: int) -> None:
         """Ask the scheduler to keep training paused for as long as a slow download progresses."""
@@ -384,7 +308,9 @@ class RunSaver:
                     await pool.request(self._scheduler(), message, timeout=self._spec.timeout)
 
     async def save_final(self, result: Result, timeout: Callable[[], float]) -> None:
-        """Write the final weights as the run's model and as a checkpoint.
+        """Write the run's last checkpoint, and export its weights as the run's model.
+
+        A nearly full disk may have room for only one of the two, so the model is written in any case.
 
         Args:
             result: Receives the paths of both, and the number of steps that they include.
@@ -392,57 +318,85 @@ class RunSaver:
 
         Raises:
             TryAgain: The peers stayed unreachable.
+            StorageFailed: The checkpoint or the model cannot be written.
         """
-        for remaining in reversed(range(MAX_FINAL_READS)):
-            async with self._pin_rows() as rows:
-                snapshot = await self._final_snapshot(rows, timeout)
-                # The shards may have committed steps that the last worker did not live to report.
-                counts: Any = snapshot.run
-                result.steps, result.examples = counts["steps"], counts["examples"]
-                result.epochs = counts["epochs_done"]
-                try:
-                    await self._write_final(result, snapshot)
-                    return
-                except RequestFailed as error:
-                    if not remaining:
-                        raise TryAgain(f"the run's final rows are unreachable: {error}") from error
-                    log.warning("reading the run's final rows again: %s", error)
+        try:
+            checkpoint = await self._save_last(timeout)
+        except StorageFailed:
+            await self._export_final(result, None, timeout)
+            raise
+        result.checkpoint = str(checkpoint.directory)
+        _record_counts(result, checkpoint.run)
+        # It is faster to ask the shards than to download the checkpoint from an object store.
+        await self._export_final(result, None if self._plan.url else checkpoint, timeout)
 
-    async def _final_snapshot(
-        self, rows: PinnedRows | None, timeout: Callable[[], float]
-    ) -> Snapshot:
-        started, warned = self._loop.time(), False
+    async def _save_last(self, timeout: Callable[[], float]) -> Checkpoint:
+        try:
+            return await self._retry(partial(self._save, self._log, final=True), timeout)
+        except StorageFailed as error:
+            if self._plan.url is None:
+                raise
+            log.warning("%s: the last checkpoint goes to %s for now", error, self._output)
+        local = RunLog(await self._blocking(open_log, self._output))
+        return await self._retry(partial(self._save, local, final=True), timeout)
+
+    async def _export_final(
+        self, result: Result, checkpoint: Checkpoint | None, timeout: Callable[[], float]
+    ) -> None:
+        """Write the run's model, from ``checkpoint`` if that can be read, and else from the shards."""
+        if checkpoint is not None:
+            with contextlib.suppress(BadCheckpoint, StorageFailed):
+                return await self._export(result, checkpoint, final=True)
+        await self._retry(partial(self._export, result, None, final=True), timeout)
+        return None
+
+    async def _export(self, result: Result, checkpoint: Checkpoint | None, *, final: bool) -> None:
+        """Write the run's model from a checkpoint, or from the shards of a run that has ended.
+
+        If the run ended during a solver's line search, the table has a trial point. The ``final`` model
+        then gets the solver's best weights instead.
+        """
+        checkpointer = self._checkpointer
+        with checkpointer.new_export() as export:
+            if checkpoint is not None:
+                await checkpointer.export_checkpoint(checkpoint, export)
+            else:
+                async with checkpointer.snapshots.session(export=True) as pin:
+                    run, snapshot = await checkpointer.snapshots.take(pin)
+                    self._transfers += 1
+                    _record_counts(result, run)
+                    await checkpointer.export_snapshot(snapshot, export)
+            weights = self._solver.weights if final and self._solver is not None else None
+            if weights is None:
+                weights = await self._blocking(export.weights)
+            await self._write_model(MODEL_FILE, export, weights, {})
+        result.model_file = str(self._output / MODEL_FILE)
+
+    async def _retry(self, save: Callable[[], Awaitable[T]], timeout: Callable[[], float]) -> T:
+        """Await ``save`` until it succeeds, through failovers and outages of the cluster's storage.
+
+        Raises:
+            TryAgain: The peers stayed unreachable for ``timeout()`` seconds.
+            StorageFailed: A directory cannot be written.
+        """
+        started, first, warned = self._loop.time(), self._transfers, False
         clock = PauseAwareClock(started, 2 * self._spec.timeout)
         while True:
+            before, revision = self._transfers, self._peer.view.map.revision
             try:
-                return await self._snapshot(rows)
-            except (RequestFailed, NotReady) as error:
-                if clock.read(self._loop.time()) - started >= timeout():
+                return await save()
+            except _TRANSIENT as error:
+                is_late = clock.read(self._loop.time()) - started >= timeout()
+                if isinstance(error, StorageFailed):
+                    if is_late or self._log.checkpoints.directory.identity is None:
+                        raise
+                elif is_late and not before < self._transfers < first + MAX_FINAL_TRANSFERS:
                     raise TryAgain(f"the run's final weights are unreachable: {error}") from error
                 if not warned:
-                    log.warning("waiting for the run's final weights: %s", error)
+                    log.warning("waiting to save the run's final weights: %s", error)
                 warned = True
-                await asyncio.sleep(MIN_RETRY_DELAY)
-
-    async def _write_final(self, result: Result, snapshot: Snapshot) -> None:
-        """Write the model and the checkpoint. A nearly full disk may have room for one of the two."""
-        path, weights, rows = self._output / MODEL_FILE, snapshot.table.weights, snapshot.rows
-        if rows is None:
-            try:
-                await self._write_model(path, weights, None, {})
-                result.model_file = str(path)
-            finally:
-                result.checkpoint = str(await self._checkpointer.write(snapshot))
-            return
-        try:  # the checkpoint's model is the same file, so the rows are read only once
-            checkpoint = await self._checkpointer.write(snapshot)
-        except NotReady:
-            await self._write_model(path, weights, rows, {})
-            result.model_file = str(path)
-            raise
-        result.checkpoint = str(checkpoint)
-        await self._loop.run_in_executor(None, best_model.replace, checkpoint / MODEL_FILE, path)
-        result.model_file = str(path)
+                pause = POLL_INTERVAL if self._transfers > before else MIN_RETRY_DELAY
+                await self._peer.maps.wait_for_newer(revision, pause)
 
     async def save_fallback(self, result: Result) -> str | None:
         """Choose the model of a run that has diverged.
@@ -452,54 +406,22 @@ class RunSaver:
         Returns:
             A description of the model that was chosen; None if there is neither.
         """
-        source, model = self._output / BEST_FILE, self._output / MODEL_FILE
-        if (validation := best_model.read_validation(source)) is not None:
-            description = f"the best model, from epoch {validation['epoch']}"
-        else:
-            resume = self._plan.resume
-            saved = list_checkpoints(
-                self._output / CHECKPOINTS_DIR, resume.attempt if resume else 0
-            )
-            if resume is not None:
-                saved.append(resume.checkpoint.directory)
-            if not saved:
-                return None
-            source, description = saved[0] / MODEL_FILE, "the model of the last checkpoint"
-        model.unlink(missing_ok=True)  # it may be a hard link to another model
-        if source.parent.suffix == STORED_SUFFIX and source.name == MODEL_FILE:
-            if not await self._export(source.parent, model):
-                return f"the checkpoint {source.parent}"
-        else:
-            best_model.link(source, model)
-        result.model_file = str(model)
-        return description
-
-    async def _export(self, checkpoint: Path, model: Path) -> bool:
-        """Write the weights of a checkpoint in the storage as a model file; return True if done."""
+        best, model = self._output / BEST_FILE, self._output / MODEL_FILE
+        if (validation := best_model.read_validation(best)) is not None:
+            model.unlink(missing_ok=True)  # it may be a hard link to another model
+            best_model.link(best, model)
+            result.model_file = str(model)
+            return f"the best model, from epoch {validation['epoch']}"
         try:
-            stored = (await self._loop.run_in_executor(None, load, checkpoint)).stored
-            if stored is None or self._spec.table.rows:
-                return False
-            weights = await self._storage.read_weights(stored)
-            await self._loop.run_in_executor(None, self._plan.task.save, model, weights, {})
+            if (resume := await self._blocking(self._plan.latest_resume)) is None:
+                return None
+            await self._export(result, resume.checkpoint, final=False)
         except ParamserverError as error:
-            log.warning("could not read the model of the last checkpoint: %s", error)
-            return False
-        return True
-
-    def _write_checkpoint_files(self, path: Path, snapshot: Snapshot) -> None:
-        """Write a checkpoint's model file, and beside it the best model and the solver's state."""
-        self._plan.task.save(path, snapshot.table.weights, {})
-        self._link_best(snapshot.run, path.parent)
-        if self._solver is not None:
-            self._solver.write_state(path.parent)
-
-    def _link_best(self, run: Mapping[str, object], checkpoint: Path) -> None:
-        best_model.link_best(_best_validation(run), self._output, checkpoint / BEST_FILE)
-        with contextlib.suppress(OSError):
-            (self._output / best_model.PINNED_FILE).unlink()
+            log.warning("could not export the model of the last checkpoint: %s", error)
+            return None
+        return "the model of the last checkpoint"
 
 
-def _best_validation(run: Mapping[str, object]) -> object:
-    early_stopping: Any = run["early_stopping"]
-    return early_stopping["best"]
+def _record_counts(result: Result, run: Mapping[str, Any]) -> None:
+    # The shards may have committed steps that the last worker did not live to report.
+    result.steps, result.examples, result.epochs = run["steps"], run["examples"], run["epochs_done"]

@@ -12,7 +12,8 @@ from safetensors.numpy import load_file, save_file
 from nodes.builtin.solvers.distributed.objective import RunObjective
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.rows import MappedRows
-from paramserver.checkpoint.runs.files import MODEL_FILE, Checkpoint
+from paramserver.checkpoint.runs.run_log import RunLog
+from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint, open_log
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
 from paramserver.config.spec.run import RunSpec
@@ -20,7 +21,7 @@ from paramserver.scheduler.run_document import JournalEvent, RunDocument
 from paramserver.training.context import PeerContext, run_router
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
-from paramserver.training.driver.restarts import drive, latest_resume
+from paramserver.training.driver.restarts import drive
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, SolverOutcome
 from tests.harness.simulation.blobs import SimulatedData
@@ -51,10 +52,6 @@ class ArithmeticTask:
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write the weights as one tensor."""
         save_file({"weights": weights}, path, dict(metadata) or None)
-
-    def load(self, path: Path) -> Floats:
-        """Read the weights."""
-        return load_file(path)["weights"]
 
     def has_diverged(self, weights: Floats) -> bool:
         """Return False: counting cannot diverge."""
@@ -160,10 +157,8 @@ class SimulatedRun:
 
     async def run(self) -> RunOutcome:
         """Drive the run to its end, resuming from a checkpoint if ``output`` already has one."""
-        plan, given = (
-            replace(self._plan, resume=latest_resume(self._plan, self._output)),
-            self._spec,
-        )
+        plan, given = replace(self._plan, log=RunLog(open_log(self._output))), self._spec
+        plan = replace(plan, resume=plan.latest_resume())
         spec = plan.spec(
             workers=given.workers,
             min_workers=given.min_workers,

@@ -31,13 +31,14 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
 from nodes.run import RECIPE_FILE
 from paramserver.base import POLL_INTERVAL, echo, new_identity, run_loop
-from paramserver.checkpoint import CHECKPOINTS_DIR, open_storage
+from paramserver.checkpoint import open_storage
 from paramserver.cli import start_logging
 from paramserver.config import RECIPE_TASK, parse_strict
 from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
 from paramserver.monitor import ProgressLines, RunPage
 from paramserver.peer import DriverJob, Peer, die_with_launcher, read_bootstrap_info
 from paramserver.training import (
+    CHECKPOINT_PREFIX,
     EVENTS_FILE,
     LOG_FILE,
     Plan,
@@ -46,6 +47,7 @@ from paramserver.training import (
     StoredDriver,
     StoredRun,
     Submission,
+    adopt_checkpoint,
     missing_peers,
     parse,
 )
@@ -103,12 +105,13 @@ class HostedRun:
             return b"".join(map(writer.read, files[name]))
 
         # Only these names are written: the directory also links to the shard's file of the output.
-        checkpoint = [name for name in files if name.startswith(f"{CHECKPOINTS_DIR}/")]
+        checkpoint = [name for name in files if name.startswith(CHECKPOINT_PREFIX)]
         start = [*checkpoint, ROWS_INPUT]
-        initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.state.checkpoint else start)]
+        initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.log.positions() else start)]
         absent = (name for name in initial if not (writer.directory / name).exists())
         fresh = {name: files[name] for name in absent if name in files}
         writer.download(fresh)
+        adopt_checkpoint(writer.directory, writer.log)
         fingerprint = read(FINGERPRINT_INPUT).decode(errors="replace")
         read(DATA_PREFIX + fingerprint)  # so that it cannot name other data in this machine's cache
         dataset = Dataset.open(fingerprint, lambda digest: read(DATA_PREFIX + digest), recipe.name)
@@ -117,8 +120,6 @@ class HostedRun:
         if WEIGHTS_INPUT in files:
             content = read(WEIGHTS_INPUT)
             weights = np.frombuffer(content, np.float32, len(content) // 4).copy()
-        name = checkpoint[0].split("/")[1] if checkpoint else None
-        writer.inheritable.update(filter(None, [name]))
         rows = writer.directory / ROWS_INPUT if ROWS_INPUT in fresh else None
         self._session.take_over(
             recipe,
@@ -126,8 +127,7 @@ class HostedRun:
             writer.state.tenure,
             weights=weights,
             rows=rows,
-            submitted_checkpoint=name,
-            inheritable=writer.inheritable.copy,
+            log=writer.log,
         )
 
     @contextlib.asynccontextmanager

@@ -10,9 +10,23 @@ from pathlib import Path
 
 from nodes.run import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base import write_atomic
-from paramserver.checkpoint import CHECKPOINTS_DIR, MODEL_FILE, is_ahead, list_checkpoints
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    RunLog,
+    is_ahead,
+    newest_manifest,
+    open_log,
+)
 from paramserver.errors import NotReady, UserError
-from paramserver.training import RESULT_FILE, Result, RunDirectory, RunState, StoredRuns
+from paramserver.training import (
+    RESULT_FILE,
+    Result,
+    RunDirectory,
+    RunState,
+    StoredRuns,
+    adopt_checkpoint,
+)
 
 
 def _header(run: str) -> bytes:
@@ -44,11 +58,11 @@ async def download_run(runs: StoredRuns, run: str, directory: Path) -> RunState:
     check_directory(directory, run)
     own = belongs_to(directory, run)
     with RunDirectory(directory, resuming=own) as locked:
-        if local := list_checkpoints(directory / CHECKPOINTS_DIR):
+        if (local := newest_manifest(directory)) is not None:
             stored = await runs.state(run)
-            if stored is not None and is_ahead(local[0].name, stored.checkpoint):
+            if stored is not None and is_ahead(local.folder, stored.checkpoint):
                 raise UserError(
-                    f"{directory} has checkpoint {local[0].name}, which is ahead of the cluster's "
+                    f"{directory} has checkpoint {local.folder}, which is ahead of the cluster's "
                     "copy of the run: choose another --output"
                 )
         locked.keep()
@@ -57,6 +71,8 @@ async def download_run(runs: StoredRuns, run: str, directory: Path) -> RunState:
         try:
             (directory / RESULT_FILE).unlink(missing_ok=True)
             state = await runs.download(run, directory)
+            if (copy := adopt_checkpoint(directory, RunLog(open_log(directory)))) is not None:
+                state = state.updated(checkpoint=copy.folder)
         except OSError as error:
             raise NotReady(f"cannot write {error.filename}: {error.strerror}") from error
         if state.ended:

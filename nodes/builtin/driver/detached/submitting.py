@@ -14,18 +14,19 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.run import RECIPE_FILE, Progress, join_options, peer_config
 from paramserver.base import echo
-from paramserver.checkpoint import CHECKPOINTS_DIR, checkpoint_name, is_ahead
+from paramserver.checkpoint import ObjectUrl, encode_manifest, is_ahead
 from paramserver.config import read_secret
 from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
 from paramserver.peer import Peer
 from paramserver.training import (
+    CHECKPOINT_PREFIX,
     EVENTS_FILE,
+    MANIFEST_FILE,
     Plan,
     RunState,
     StoredRuns,
     already_training,
     connect_stored_runs,
-    owning_directory,
 )
 
 DATA_PREFIX = "data/"
@@ -109,14 +110,6 @@ async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> Non
         )
 
 
-def submitted_checkpoint(plan: Plan[RecipeTask]) -> str | None:
-    """Return the name under which the checkpoint that a run resumes from is submitted, if any."""
-    if plan.resume is None:
-        return None
-    saved = plan.resume.checkpoint
-    return checkpoint_name(plan.run, saved.spec.attempt, saved.step, stored=bool(saved.stored))
-
-
 async def _submit(
     runs: StoredRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
 ) -> RunState:
@@ -131,14 +124,21 @@ async def _submit(
         files[WEIGHTS_INPUT] = plan.weights.tobytes
     if plan.rows and recipe.model.weights is not None:
         files[ROWS_INPUT] = recipe.model.weights
-    if plan.resume is not None and (name := submitted_checkpoint(plan)):
+    if plan.resume is not None:
         checkpoint = plan.resume.checkpoint
-        await _check_replaceable(runs, plan.run, name)
-        folder = f"{CHECKPOINTS_DIR}/{name}"
-        paths = (path for path in checkpoint.directory.iterdir() if path.name[0] != ".")
-        files |= {f"{folder}/{path.name}": path for path in paths if path.is_file()}
-        if (home := owning_directory(checkpoint)) is not None and (home / EVENTS_FILE).is_file():
-            files[EVENTS_FILE] = home / EVENTS_FILE
+        await _check_replaceable(runs, plan.run, checkpoint.manifest.folder)
+        files[MANIFEST_FILE] = partial(encode_manifest, checkpoint.with_own_state())
+        for name in checkpoint.manifest.files:
+            # A local file is streamed, and the cluster's driver verifies it.
+            path, is_local = (
+                checkpoint.directory / name,
+                not isinstance(checkpoint.directory, ObjectUrl),
+            )
+            files[CHECKPOINT_PREFIX + name] = (
+                path if is_local and path.is_file() else partial(checkpoint.read, name)
+            )
+        if (checkpoint.home / EVENTS_FILE).is_file():
+            files[EVENTS_FILE] = checkpoint.home / EVENTS_FILE
     with Progress("copying to the cluster", len(files), "files") as progress:
         return await runs.submit(
             plan.run, recipe.dump(), files, driver, lambda: progress.advance(1)

@@ -5,19 +5,19 @@ That process runs on a shard, or is the command ``paramserver runs attach``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.driver.resume import resume_plan, without_operators_rate
+from nodes.builtin.driver.resume import resume_plan
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.warm_start import matching_rows
 from nodes.builtin.recipe.config import Recipe
-from paramserver.base import Floats, echo
-from paramserver.checkpoint import CHECKPOINTS_DIR, list_checkpoints, load_latest
+from paramserver.base import Floats
+from paramserver.checkpoint import RunLog, open_log
 from paramserver.config import MAX_EPOCHS
 from paramserver.errors import BadCheckpoint, UserError
 from paramserver.monitor import History, RunPage
@@ -29,7 +29,7 @@ Connect = Callable[[Plan[RecipeTask], RunPage], AbstractAsyncContextManager[Peer
 
 
 class SuccessorSession(TrainingSession):
-    """Continues a run from its state in the cluster, or else from the directory's last checkpoint.
+    """Continues a run from its state in the cluster, or else from the last checkpoint.
 
     The recipe comes from another machine. It describes the model and its training, and nothing else:
     none of its paths is opened, and its sections on clusters, cluster managers and trackers select
@@ -63,8 +63,7 @@ class SuccessorSession(TrainingSession):
         *,
         weights: Floats | None = None,
         rows: Path | None = None,
-        submitted_checkpoint: str | None = None,
-        inheritable: Callable[[], Iterable[str]] = tuple,
+        log: RunLog | None = None,
     ) -> None:
         """Build the model and load the last checkpoint, in place of `prepare`. Blocks.
 
@@ -74,8 +73,7 @@ class SuccessorSession(TrainingSession):
             tenure: This driver's tenure.
             weights: The initial weights of a warm start, float32 [size].
             rows: The model file with its initial rows, if it has any.
-            submitted_checkpoint: The name of the checkpoint that ``recipe`` was derived from, if any.
-            inheritable: See `Plan.inheritable`.
+            log: The run's checkpoints, if they are not in its directory.
 
         Raises:
             UserError: The model, the weights or the checkpoint do not fit.
@@ -84,16 +82,14 @@ class SuccessorSession(TrainingSession):
         task = RecipeTask(recipe, dataset)
         if weights is not None and weights.size != task.model.size:
             raise UserError(f"{weights.size:,} initial weights for a model of {task.model.size:,}")
-        plan = replace(task.plan(run), weights=weights, cluster_options=(), inheritable=inheritable)
+        log = log or RunLog(open_log(directory))
+        plan = replace(task.plan(run), weights=weights, cluster_options=(), log=log)
         if rows is not None:
             plan = replace(plan, rows=matching_rows(task.model, rows))
-        if list_checkpoints(directory / CHECKPOINTS_DIR):
-            checkpoint = load_latest(directory, echo)
+        if (checkpoint := log.latest()) is not None:
             if checkpoint.spec.name != run:
                 raise BadCheckpoint(f"{checkpoint.directory.name} is not a checkpoint of run {run}")
-            if checkpoint.directory.name == submitted_checkpoint:
-                checkpoint = without_operators_rate(checkpoint)
-            plan = replace(resume_plan(checkpoint, plan, directory), weights=None)
+            plan = replace(resume_plan(replace(checkpoint, home=directory), plan), weights=None)
         elif recipe.model.weights is not None and weights is None:
             raise UserError(
                 f"run {run} has neither a checkpoint nor the weights of its warm start: start it again"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,10 @@ def pass_budget(spec: RunSpec) -> int:
     return spec.epochs * -(-spec.examples // spec.batch_size)
 
 
+FIRST_POINT = "first"
+"""The name of the vector from which the solver starts on its first minibatch."""
+
+
 class RecipeSolver:
     """Runs the solver that a recipe's ``train.solver`` names.
 
@@ -57,7 +62,7 @@ class RecipeSolver:
         self._spec = spec
         self._peer = peer
         self._save: Callable[[], Awaitable[None]] | None = None
-        self._best = "first"
+        self._best = FIRST_POINT
         self._last: tuple[dict[str, Any] | None, Collection[str]] = None, ()
         self._passes = 0
         self._state: SolverState | None = None
@@ -83,13 +88,13 @@ class RecipeSolver:
         table = TableClient(
             run_router(self._peer, spec, TIMEOUT_FACTOR * spec.recovery_timeout), self._peer.me
         )
-        state = SolverState.read(checkpoint.directory) if checkpoint is not None else None
+        state = await asyncio.to_thread(SolverState.read, checkpoint) if checkpoint else None
         step = int(checkpoint.run["step"]) if checkpoint is not None else 0
         async with table.vectors() as vectors:
             l2 = self._train.l2
             objective, over = RunObjective(spec, self._peer, vectors, l2, step), False
             try:
-                await objective.begin(used=state is None or state.values is None)
+                await objective.begin(used=state is None or not state.vectors)
             except Stopped as stopped:
                 over = stopped.over
                 if over and state is None:
@@ -174,6 +179,8 @@ class RecipeSolver:
         """Download the solver's state as of its last iteration."""
         values, kept = self._last
         arrays = {name: await vectors.get(name) for name in kept}
+        if values is None and self.weights is not None:
+            arrays[FIRST_POINT] = self.weights  # the table has a trial point instead
         return SolverState(values, arrays, self._passes, self.outcome)
 
     def _method(self) -> Method:

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError, safe_open
+import safetensors.numpy
 
 from paramserver.base import Floats
-from paramserver.checkpoint import write_safetensors
+from paramserver.checkpoint import Checkpoint, view_metadata, write_safetensors
 from paramserver.errors import BadCheckpoint
 from paramserver.training import SolverOutcome
 
@@ -44,20 +44,18 @@ class SolverState:
         write_safetensors(folder / FILE, self.vectors, known)
 
     @classmethod
-    def read(cls, folder: Path) -> SolverState | None:
-        """Read the state from a checkpoint directory, or return None if it holds no solver state.
+    def read(cls, checkpoint: Checkpoint) -> SolverState | None:
+        """Read the state from a checkpoint, or return None if it holds no solver state.
 
         Raises:
             BadCheckpoint: The file is corrupt.
         """
-        path = folder / FILE
-        if not path.exists():
+        if FILE not in checkpoint.manifest.opaque:
             return None
+        content = checkpoint.read(FILE)
         try:
-            with safe_open(path, "numpy") as file:
-                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-                known = file.metadata()
-                found = SolverOutcome(*json.loads(known["found"]))
-                return cls(json.loads(known["solver"]), arrays, int(known["passes"]), found)
-        except (SafetensorError, OSError, KeyError, TypeError, ValueError) as error:
-            raise BadCheckpoint(f"{path} is corrupt: {error}") from error
+            arrays, known = safetensors.numpy.load(content), view_metadata(content)
+            found = SolverOutcome(*json.loads(known["found"]))
+            return cls(json.loads(known["solver"]), arrays, int(known["passes"]), found)
+        except (safetensors.SafetensorError, KeyError, TypeError, ValueError) as error:
+            raise BadCheckpoint(f"{checkpoint.directory / FILE} is corrupt: {error}") from error

@@ -1,4 +1,4 @@
-"""The service with which a shard writes checkpoints to ``cluster.storage`` and loads them again."""
+"""The service with which a shard writes and loads the checkpoints of tables and of runs."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import logging
 from collections.abc import Callable, Iterable
 
 from paramserver.base import LEAVE_TIMEOUT, PeerId
+from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.slices.loader import SliceLoader
+from paramserver.checkpoint.slices.relay import FileRelay
+from paramserver.checkpoint.slices.writer import SliceWriter
 from paramserver.checkpoint.storage.directory import Directory
-from paramserver.checkpoint.tables.calls import StorageCalls
 from paramserver.checkpoint.tables.checkpointer import TableCheckpointer
-from paramserver.checkpoint.tables.loader import SliceLoader
-from paramserver.checkpoint.tables.writer import SliceWriter
 from paramserver.client import Router, request_checkpoint
 from paramserver.cluster import LocalMap, MapView
 from paramserver.cluster.messages import Problem
@@ -26,12 +27,12 @@ PROBE_INTERVAL = 5.0
 """Seconds between a shard's checks that its storage is reachable and still mounted."""
 
 
-class DurableTables:
+class CheckpointService:
     """Checkpoints and restores one shard's slices. `run` must be running.
 
     Args:
         me: This peer.
-        storage: The cluster's storage.
+        storage: The cluster's storage, if it has one.
         store: The slices of which this peer is the primary.
         applier: Executes their updates.
         pool: Connections to other peers.
@@ -43,7 +44,7 @@ class DurableTables:
     def __init__(
         self,
         me: PeerId,
-        storage: Directory,
+        storage: Directory | None,
         store: SliceStore,
         applier: Applier,
         pool: ConnectionPool,
@@ -58,8 +59,10 @@ class DurableTables:
         self._store = store
         self._timeout = timeout = config.timeout
         self._calls = calls = StorageCalls(storage, config.recovery_timeout)
-        self._writer = SliceWriter(store, applier, view, calls, timeout=timeout)
-        self._loader = SliceLoader(store, applier, view, calls, timeout=timeout)
+        self._has_storage = storage is not None
+        self._relay = FileRelay(timeout)
+        self._writer = SliceWriter(store, applier, view, calls, self._relay, timeout=timeout)
+        self._loader = SliceLoader(store, applier, view, calls, self._relay, timeout=timeout)
         self._checkpointer = TableCheckpointer(
             me,
             store,
@@ -74,7 +77,8 @@ class DurableTables:
     @property
     def handlers(self) -> dict[type, Handler]:
         """The request handlers by message type."""
-        return self._writer.handlers | self._loader.handlers | self._checkpointer.handlers
+        parts = self._writer, self._loader, self._relay, self._checkpointer
+        return {kind: handler for part in parts for kind, handler in part.handlers.items()}
 
     def problems(self) -> list[Problem]:
         """Return this shard's storage outage, if any, and its failing checkpoints and restores."""
@@ -93,9 +97,11 @@ class DurableTables:
         """Run the background tasks that take, write and load checkpoints, until canceled."""
         try:
             async with asyncio.TaskGroup() as group:
-                for part in (self._writer, self._loader, self._checkpointer):
-                    group.create_task(part.run())
-                group.create_task(self._probe())
+                group.create_task(self._writer.run())
+                group.create_task(self._loader.run())
+                if self._has_storage:
+                    group.create_task(self._checkpointer.run())
+                    group.create_task(self._probe())
         finally:
             self._calls.close()
 

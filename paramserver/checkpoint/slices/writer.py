@@ -6,9 +6,12 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, PeerId, gather_or_cancel
+from paramserver.checkpoint.calls import THREADS, StorageCalls
+from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.messages import (
     Acknowledged,
     EndCheckpoint,
@@ -16,14 +19,12 @@ from paramserver.checkpoint.messages import (
     PinSlices,
     PinSlicesReply,
     ReserveBuffers,
-    SliceFile,
+    StoredSlice,
+    TransferStatus,
     WriteSlices,
-    WriteSlicesReply,
 )
-from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
-from paramserver.checkpoint.tables.log import SliceFiles
-from paramserver.checkpoint.tables.runs import RunSlices
-from paramserver.checkpoint.tables.transfer import write_snapshot
+from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, write_slice
+from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay, RelayedFiles
 from paramserver.cluster import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import Request, Response, collect_handlers, handles
@@ -40,19 +41,32 @@ from paramserver.shard.messages import SlicesLeft
 
 ROW_WRITERS = 2
 """The slices with rows that are written at a time; each reads its chunks on the event loop."""
-SESSION_TIMEOUTS = 3
-"""Multiple of ``cluster.timeout`` after which a silent checkpointer's slices are unpinned."""
 
 
 @dataclass(slots=True)
 class _Session:
-    """One checkpoint in progress; ``seen`` is the event loop time of its last request."""
+    """A checkpoint or an export that is in progress.
+
+    Attributes:
+        checkpoint: The ID that its initiator has given it.
+        work: Its pinned slices.
+        log: The log of a durable table; None for a run.
+        seen: The event loop time of its last request.
+        writing: The task that writes the slices.
+    """
 
     checkpoint: str
     work: PinWork
-    log: SliceFiles
+    log: CheckpointLog | None
     seen: float
-    writing: asyncio.Task[list[SliceFile] | ParamserverError] | None = None
+    writing: asyncio.Task[list[StoredSlice] | ParamserverError] | None = None
+
+
+class _Purpose(NamedTuple):
+    """The key of a session. A table can have one checkpoint and one export in progress."""
+
+    table: str
+    export: bool = False
 
 
 @dataclass(slots=True)
@@ -76,13 +90,14 @@ class _Pause:
 
 @dataclass(eq=False, repr=False)
 class SliceWriter:
-    """Serves the requests of `paramserver.checkpoint.tables.primaries`. `run` must be running.
+    """Serves the requests of `paramserver.checkpoint.slices.primaries`. `run` must be running.
 
     Args:
         store: The slices of which this peer is the primary.
         applier: Orders the pinning of slices with their updates.
         view: The cluster map.
         calls: Access to the storage.
+        relay: Passes files to the drivers of runs.
         timeout: ``cluster.timeout`` in seconds.
 
     Attributes:
@@ -93,13 +108,14 @@ class SliceWriter:
     applier: Applier
     view: MapView
     calls: StorageCalls
+    relay: FileRelay
     timeout: float
 
     def __post_init__(self) -> None:
         self.handlers = collect_handlers(self)
         self._wait = LONG_POLL_FRACTION * self.timeout
-        self._sessions: dict[str, _Session] = {}
-        self._tasks: dict[asyncio.Task[list[SliceFile] | ParamserverError], None] = {}
+        self._sessions: dict[_Purpose, _Session] = {}
+        self._tasks: dict[asyncio.Task[list[StoredSlice] | ParamserverError], None] = {}
         self._pinned_at: WeakKeyDictionary[ShardTable, int] = WeakKeyDictionary()  # sum of updates
         self._reserved_at: WeakKeyDictionary[ShardTable, float] = WeakKeyDictionary()
         self._pauses: dict[str, _Pause] = {}
@@ -116,19 +132,19 @@ class SliceWriter:
         try:
             while True:
                 await asyncio.sleep(POLL_INTERVAL)
-                for name, session in [*self._sessions.items()]:
+                for key, session in [*self._sessions.items()]:
                     if now() - session.seen > SESSION_TIMEOUTS * self.timeout:
-                        self._end(name)
+                        self._end(key)
                 self._free_reserves(now() - SESSION_TIMEOUTS * self.timeout)
         finally:
-            for name in [*self._sessions]:
-                self._end(name)
+            for key in [*self._sessions]:
+                self._end(key)
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _free_reserves(self, before: float) -> None:
         """Free the buffers reserved before the time ``before`` for checkpoints that never began."""
         for table, reserved_at in [*self._reserved_at.items()]:
-            if reserved_at < before and table.name not in self._sessions:
+            if reserved_at < before and _Purpose(table.name) not in self._sessions:
                 self._free_reserve(table)
 
     def _free_reserve(self, table: ShardTable) -> None:
@@ -162,55 +178,56 @@ class SliceWriter:
         message, name = request.message, request.message.table
         table = self.store.table(name)
         stored, run = self.view.map.tables[name].storage, self.view.map.run_of(name)
-        if request.attempt == table.attempt and run is not None:
-            return await self._pin_run(request, table, RunSlices(self.calls.storage, run.name))
-        if request.attempt != table.attempt or stored is None:
+        if request.attempt != table.attempt or (stored is None and run is None):
             raise WrongAttempt(f"table {name!r} has been replaced", attempt=table.attempt)
         slices = self.store.find(table, message.slices)
         if any(slice_.current is None for slice_ in slices):
             raise NotReady(f"table {name!r} has no weights yet")
+        if stored is None:
+            return await self._pin_run(request, table, slices)
         if message.leaving is not None:
             self._pause(name, table.attempt, message.leaving, message.catch_up)
             await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
             self._pause(name, table.attempt, message.leaving, 0)
         work = PinWork(table, slices, self.applier.published.notify)
-        await self._begin(message.checkpoint, work, self.calls.log(stored))
+        await self._begin(message, work, self.calls.log(stored))
         await self._confirm(request, work)
         return Response(PinSlicesReply(work.first))
 
     async def _pin_run(
-        self, request: Request[PinSlices], table: ShardTable, log: SliceFiles
+        self, request: Request[PinSlices], table: ShardTable, slices: list[Slice]
     ) -> Response:
         """Handle `PinSlices` for a run: pin each slice once it has had ``target`` updates.
 
         The reply is sent when all slices are pinned, or when the long poll times out.
         """
         message, published = request.message, self.applier.published
-        slices = self.store.find(table, message.slices)
-        session = self._sessions.get(table.name)
+        session = self._sessions.get(_Purpose(table.name, message.export))
         work = session.work if session and session.checkpoint == message.checkpoint else None
         if not isinstance(work, PinAtWork) or work.slices != slices:
             work = PinAtWork(table, slices, published.notify, message.target or 0)
-            await self._begin(message.checkpoint, work, log)
+            await self._begin(message, work, None)
         await published.until(lambda: not work.behind, self._wait)
         table.raise_if_stopped()
         table.raise_if_moved(slices)
-        updates = work.updates
+        versions = work.versions
         if self._session(table.name, message.checkpoint).work is not work or not work.first:
             raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
         if not work.behind:
             await self._confirm(request, work)
-        return Response(PinSlicesReply(updates))
+        return Response(PinSlicesReply(versions))
 
-    async def _begin(self, checkpoint: str, work: PinWork, log: SliceFiles) -> None:
+    async def _begin(self, message: PinSlices, work: PinWork, log: CheckpointLog | None) -> None:
         """Record a new checkpoint of a table as in progress, and pin the table's slices for it.
 
         Any earlier checkpoint of the table that is still in progress is ended first.
         """
-        self._end(name := work.table.name)
-        self._sessions[name] = _Session(checkpoint, work, log, asyncio.get_running_loop().time())
+        self._end(key := _Purpose(message.table, message.export))
+        now = asyncio.get_running_loop().time()
+        self._sessions[key] = _Session(message.checkpoint, work, log, now)
         await self.applier.submit(work)
-        self._pinned_at[work.table] = sum(work.first)
+        if not message.export:
+            self._pinned_at[work.table] = sum(updates for updates, _ in work.first)
 
     async def _confirm(self, request: Request[PinSlices], work: PinWork) -> None:
         """Wait until the backups confirm that this shard is still the primary of the pinned slices.
@@ -233,57 +250,71 @@ class SliceWriter:
             session.writing = asyncio.create_task(self._write_slices(session, message))
             self._tasks[session.writing] = None
             session.writing.add_done_callback(self._tasks.pop)
-        await asyncio.wait([session.writing], timeout=self._wait)
+            session.writing.add_done_callback(lambda _: self.relay.changes.notify())
+        transfer, slices = (message.table, message.checkpoint), session.work.slices
+        indices = (slice_.index for slice_ in slices)
+        pending = await self.relay.poll(transfer, indices, message.known, session.writing.done)
         if self._session(message.table, message.checkpoint) is not session:
             raise NotReady(f"checkpoint {message.checkpoint} was started again: retry")
         result = session.writing.result() if session.writing.done() else None
         if isinstance(result, ParamserverError):
             raise result.copy()
-        return Response(WriteSlicesReply(result))
+        return Response(TransferStatus(result, pending))
 
     @handles(EndCheckpoint)
     def _release(self, request: Request[EndCheckpoint]) -> Response:
         message, name = request.message, request.message.table
-        if name in self._sessions and self._sessions[name].checkpoint == message.checkpoint:
-            self._end(name)
-        if name in self.store.tables and name not in self._sessions:
+        if (key := self._find(name, message.checkpoint)) is not None:
+            self._end(key)
+        if name in self.store.tables and _Purpose(name) not in self._sessions:
             self._free_reserve(self.store.tables[name])
         if message.last is not None:
             self._pause(name, request.attempt, message.last.leaving, 0, saved=message.last)
         return Response(Acknowledged())
+
+    def _find(self, name: str, checkpoint: str) -> _Purpose | None:
+        """Return the key of the table's session that has this ID, if it is still in progress."""
+        keys = (
+            key for export in (False, True) if (key := _Purpose(name, export)) in self._sessions
+        )
+        return next((key for key in keys if self._sessions[key].checkpoint == checkpoint), None)
 
     def _session(self, name: str, checkpoint: str) -> _Session:
         """Return the state of a checkpoint in progress, and postpone its expiry.
 
         Raises `NotReady` if the checkpoint is no longer in progress.
         """
-        session = self._sessions.get(name)
-        if session is None or session.checkpoint != checkpoint:
+        if (key := self._find(name, checkpoint)) is None:
             raise NotReady(f"checkpoint {checkpoint} of table {name!r} was canceled: retry")
+        session = self._sessions[key]
         session.seen = asyncio.get_running_loop().time()
         return session
 
-    def _end(self, name: str) -> None:
-        if (session := self._sessions.pop(name, None)) is not None:
+    def _end(self, key: _Purpose) -> None:
+        if (session := self._sessions.pop(key, None)) is not None:
             session.work.release()
             if session.writing is not None:
                 session.writing.cancel()
 
     async def _write_slices(
         self, session: _Session, message: WriteSlices
-    ) -> list[SliceFile] | ParamserverError:
-        """Write the chosen version of each pinned slice, and return the files.
+    ) -> list[StoredSlice] | ParamserverError:
+        """Write the chosen version of each pinned slice, and return their entries.
 
         An error is returned rather than raised, because no request may be waiting for this task.
         """
-        work, files, folder = session.work, {}, message.folder or message.checkpoint
+        work, written = session.work, {}
+        export = self._find(message.table, message.checkpoint) == _Purpose(message.table, True)
+        files: SliceFiles = RelayedFiles(self.relay, (message.table, message.checkpoint))
+        if (log := session.log or self.calls.run_log(message.path)) is not None:
+            files = FolderFiles(self.calls, log, message.folder)
 
         async def write(slices: Iterator[Slice]) -> None:
             for slice_ in slices:
                 snapshot = work.take(slice_)
                 try:
-                    files[slice_.index] = await write_snapshot(
-                        self.calls, session.log, folder, slice_.index, snapshot
+                    written[slice_.index] = await write_slice(
+                        self.calls, files, slice_.index, snapshot, weights_only=export
                     )
                 finally:
                     snapshot.release()
@@ -292,7 +323,7 @@ class SliceWriter:
             await self._settle(work, exact=message.exact)
             writers = ROW_WRITERS if work.table.spec.rows else THREADS
             await gather_or_cancel(map(write, [iter(work.slices)] * writers))
-            return [files[slice_.index] for slice_ in work.slices]
+            return [written[slice_.index] for slice_ in work.slices]
         except ParamserverError as error:
             return error.copy()
         finally:

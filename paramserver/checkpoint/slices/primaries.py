@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import TypeVar
 
 from paramserver.base import PROBE_TIMEOUT, PeerId, gather_or_cancel
 from paramserver.checkpoint.messages import (
     EndCheckpoint,
     LastCheckpoint,
+    PendingFile,
     PinSlices,
     ReserveBuffers,
-    SliceFile,
+    StoredSlice,
+    TransferStatus,
     WriteSlices,
 )
+from paramserver.checkpoint.slices.relay import follow_transfer
 from paramserver.client import find_table
 from paramserver.cluster import ClusterMap, Member
-from paramserver.errors import ParamserverError
+from paramserver.errors import BadMessage, ParamserverError
 from paramserver.rpc import ConnectionPool
 from paramserver.shard.messages import SliceRef
 
@@ -80,30 +84,51 @@ class Primaries:
         leaving: PeerId | None = None,
         catch_up: int = 0,
         target: int | None = None,
-    ) -> list[int]:
-        """Pin all slices, and return their update counts. See `PinSlices` for the arguments."""
+        export: bool = False,
+    ) -> list[tuple[int, int]]:
+        """Pin all slices, and return the update count and the step of each.
 
-        async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, int]:
+        `PinSlices` describes the arguments.
+        """
+
+        async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, tuple[int, int]]:
             reply = await self._pool.request(
                 primary.address,
-                PinSlices(self._name, checkpoint, refs, leaving, catch_up, target),
+                PinSlices(self._name, checkpoint, refs, leaving, catch_up, target, export),
                 timeout=self._timeout,
                 attempt=self.entry.attempt,
             )
-            return dict(zip((ref.slice for ref in refs), reply.updates, strict=True))
+            return dict(zip((ref.slice for ref in refs), reply.versions, strict=True))
 
         return _in_order(await gather_or_cancel(itertools.starmap(pin, self._slices.items())))
 
-    async def write(self, message: WriteSlices) -> list[SliceFile]:
-        """Ask the primaries to write their pinned slices to the storage, and return the files."""
+    async def write(
+        self,
+        message: WriteSlices,
+        relay: Callable[[str, PendingFile], Awaitable[None]] | None = None,
+    ) -> list[StoredSlice]:
+        """Ask the primaries to write their pinned slices, and return the slices' entries.
 
-        async def write(primary: Member, refs: list[SliceRef]) -> dict[int, SliceFile]:
-            while True:  # the primary bounds the wait: it fails if its storage makes no progress
-                reply = await self._pool.request(
-                    primary.address, message, timeout=self._timeout, attempt=self.entry.attempt
+        ``relay`` fetches and stores a file that a primary cannot write itself, given its address.
+        """
+
+        async def write(primary: Member, refs: list[SliceRef]) -> dict[int, StoredSlice]:
+            async def poll(known: list[PendingFile]) -> TransferStatus:
+                # The primary bounds the whole wait: it fails if its storage makes no progress.
+                return await self._pool.request(
+                    primary.address,
+                    replace(message, known=tuple(known)),
+                    timeout=self._timeout,
+                    attempt=self.entry.attempt,
                 )
-                if reply.files is not None:
-                    return dict(zip((ref.slice for ref in refs), reply.files, strict=True))
+
+            async def move(file: PendingFile) -> None:
+                if relay is None:
+                    raise BadMessage(f"{primary.name} must write table {self._name!r} itself")
+                await relay(primary.address, file)
+
+            written = await follow_transfer(poll, move)
+            return dict(zip((ref.slice for ref in refs), written, strict=True))
 
         return _in_order(await gather_or_cancel(itertools.starmap(write, self._slices.items())))
 

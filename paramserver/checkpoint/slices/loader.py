@@ -8,25 +8,23 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, gather_or_cancel
+from paramserver.checkpoint.calls import THREADS, StorageCalls
 from paramserver.checkpoint.messages import (
     Acknowledged,
-    CheckSlices,
-    DeleteCheckpoints,
     DropStoredTable,
     ListStoredTables,
     ListStoredTablesReply,
     LoadSlices,
-    ReadStoredWeights,
-    SliceFile,
+    StoredSlice,
+    TransferStatus,
 )
-from paramserver.checkpoint.tables.calls import THREADS, StorageCalls
-from paramserver.checkpoint.tables.log import SliceFiles, TableLog, list_tables
-from paramserver.checkpoint.tables.runs import RunSlices
-from paramserver.checkpoint.tables.transfer import restore_slice
+from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, restore_slice
+from paramserver.checkpoint.slices.relay import FileRelay, RelayedFiles
+from paramserver.checkpoint.tables.catalog import list_tables, table_log, with_advice
 from paramserver.cluster import MapView, TableStorage
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import Request, Response, collect_handlers, handles
-from paramserver.shard import DEMOTED, Applier, ShardTable, Slice, SliceStore, weights_of
+from paramserver.shard import DEMOTED, Applier, ShardTable, Slice, SliceStore
 from paramserver.shard.messages import CountUnloaded, SlicesLeft
 
 log = logging.getLogger(__name__)
@@ -37,7 +35,7 @@ MAX_ERRORS = 10
 
 @dataclass(eq=False, repr=False)
 class SliceLoader:
-    """Loads tables and runs, and gives the leader and drivers access to the storage.
+    """Loads tables and runs, and gives the leader access to the storage.
 
     `run` must be running.
 
@@ -46,6 +44,7 @@ class SliceLoader:
         applier: Wakes the requests that wait for weights.
         view: The cluster map.
         calls: Access to the storage.
+        relay: Receives files from the drivers of runs.
         timeout: ``cluster.timeout`` in seconds.
     """
 
@@ -53,6 +52,7 @@ class SliceLoader:
     applier: Applier
     view: MapView
     calls: StorageCalls
+    relay: FileRelay
     timeout: float
 
     def __post_init__(self) -> None:
@@ -94,33 +94,40 @@ class SliceLoader:
         self._loading.remove(table)
 
     async def _load(self, table: ShardTable, stored: TableStorage) -> None:
-        table_log = self.calls.log(stored)
-        _, position, manifest = await self.calls.run(table_log.open, stored.segment)
+        checkpoints = self.calls.log(stored)
+        position = (await self.calls.run(checkpoints.open, stored.segment)).newest
         # Other shards may have loaded a manifest that has been deleted since.
-        if position is None or manifest is None or str(position) < (stored.restoring or ""):
+        if position is None or str(position) < (stored.restoring or ""):
             raise BadCheckpoint(
-                f"{table_log.location}/log/{stored.restoring}.json is missing: check that all shards "
-                "have the same cluster.storage, and restart the cluster"
+                f"{checkpoints.location}/log/{stored.restoring}.json is missing: put back a copy, or "
+                "restart the cluster to restore the table from an older checkpoint"
             )
-        if manifest.spec != table.spec:
-            raise BadCheckpoint(f"{table_log.location} holds another table than {table.name!r}")
 
         async def load(slices: Iterator[Slice]) -> None:
+            files = FolderFiles(self.calls, checkpoints, manifest.folder)
             for slice_ in slices:
-                file = manifest.slices[slice_.index]
-                await self._load_slice(table, slice_, table_log, manifest.checkpoint, file)
+                await self._load_slice(table, slice_, files, manifest.slices[slice_.index])
 
-        await gather_or_cancel(map(load, [iter(_unloaded(table))] * THREADS))
+        try:
+            manifest = await self.calls.run(checkpoints.read, position)
+            if manifest.spec != table.spec:
+                raise BadCheckpoint(
+                    f"{checkpoints.location} holds another table than {table.name!r}"
+                )
+            await gather_or_cancel(map(load, [iter(_unloaded(table))] * THREADS))
+        except BadCheckpoint as error:
+            raise with_advice(error, checkpoints) from None
 
     async def _load_slice(
-        self, table: ShardTable, slice_: Slice, files: SliceFiles, checkpoint: str, file: SliceFile
+        self, table: ShardTable, slice_: Slice, files: SliceFiles, stored: StoredSlice
     ) -> None:
         def is_wanted() -> bool:
             is_current = self.store.tables.get(table.name) is table
             return is_current and table.holds(slice_) and _needs_loading(slice_)
 
-        if await restore_slice(self.calls, files, checkpoint, file, table, slice_, is_wanted):
-            table.restore_error = None
+        if await restore_slice(self.calls, files, stored, table, slice_, is_wanted):
+            if table.restoring:  # a run's driver must still learn of another slice's failure
+                table.restore_error = None
             self.applier.published.notify()
 
     @handles(LoadSlices)
@@ -130,33 +137,39 @@ class SliceLoader:
         if request.attempt != table.attempt or run is None:
             raise WrongAttempt(f"table {table.name!r} has been replaced", attempt=table.attempt)
         slices = self.store.find(table, message.slices)
-        if len(message.files) != len(slices):
-            raise BadMessage(f"{len(message.files)} files for {len(slices)} slices")
+        if len(message.stored) != len(slices):
+            raise BadMessage(f"{len(message.stored)} entries for {len(slices)} slices")
         if self._group is None:
             raise NotReady("this shard is starting or exiting")
-        files = RunSlices(self.calls.storage, run.name)
+        transfer = table.name, message.checkpoint
+        files: SliceFiles = RelayedFiles(self.relay, transfer)
+        if (checkpoints := self.calls.run_log(message.path)) is not None:
+            files = FolderFiles(self.calls, checkpoints, message.folder)
 
-        async def load(slice_: Slice, file: SliceFile) -> None:
+        async def load(slice_: Slice, stored: StoredSlice) -> None:
             try:
-                await self._load_slice(table, slice_, files, message.checkpoint, file)
+                await self._load_slice(table, slice_, files, stored)
             except ParamserverError as error:
                 table.restore_error = error.copy()
             finally:
                 self._reading.remove(slice_)
-                published.notify()
+                self.relay.changes.notify()
 
         # A slice may take longer to read than a request, so the reading outlives it.
-        for slice_, file in zip(slices, message.files, strict=True):
+        for slice_, stored in zip(slices, message.stored, strict=True):
             if _needs_loading(slice_) and slice_ not in self._reading and not table.restore_error:
                 self._reading.add(slice_)
-                self._group.create_task(load(slice_, file))
-        await published.until(lambda: self._reading.isdisjoint(slices), self._wait)
+                self._group.create_task(load(slice_, stored))
+        indices = (slice_.index for slice_ in slices)
+        pending = await self.relay.poll(
+            transfer, indices, message.known, lambda: self._reading.isdisjoint(slices)
+        )
         table.raise_if_moved(slices)
-        if left := sum(map(_needs_loading, slices)):
+        if any(map(_needs_loading, slices)):
             if (failure := table.restore_error) is not None:
                 table.restore_error = None  # so that a repeated request reads again
                 raise failure
-            return Response(SlicesLeft(left))
+            return Response(TransferStatus(None, pending))
         replication = table.replication
         assert replication is not None
         if not await request.wait_until(
@@ -166,30 +179,7 @@ class SliceLoader:
             lambda: replication.transferred,
         ):
             raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
-        return Response(SlicesLeft(0))
-
-    @handles(CheckSlices)
-    async def _check(self, request: Request[CheckSlices]) -> Response:
-        message = request.message
-        files = RunSlices(self.calls.storage, message.run)
-        if not await self.calls.run(files.is_complete, message.checkpoint, message.files):
-            raise files.not_shared()
-        return Response(Acknowledged())
-
-    @handles(ReadStoredWeights)
-    async def _read_weights(self, request: Request[ReadStoredWeights]) -> Response:
-        message = request.message
-        read = RunSlices(self.calls.storage, message.run).read_slice
-        snapshot = await self.calls.run(read, message.checkpoint, message.index, message.file)
-        return Response(Acknowledged(), [weights_of(snapshot).tobytes()])
-
-    @handles(DeleteCheckpoints)
-    async def _delete(self, request: Request[DeleteCheckpoints]) -> Response:
-        message = request.message
-        files = RunSlices(self.calls.storage, message.run)
-        await self.calls.run(files.abandon, message.abandoned)
-        await self.calls.run(files.collect, message.tenure, message.step, set(message.keep))
-        return Response(Acknowledged())
+        return Response(TransferStatus([], []))
 
     @handles(CountUnloaded)
     def _count(self, request: Request[CountUnloaded]) -> Response:
@@ -210,7 +200,7 @@ class SliceLoader:
 
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:
-        await self.calls.run(TableLog(self.calls.storage, request.message.folder).drop)
+        await self.calls.run(table_log(self.calls.storage, request.message.folder).drop)
         return Response(Acknowledged())
 
 

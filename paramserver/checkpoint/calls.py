@@ -1,4 +1,4 @@
-"""Runs a shard's blocking calls to its storage on a few threads."""
+"""Runs the blocking calls of checkpoints on a few threads, for a shard or for a driver."""
 
 from __future__ import annotations
 
@@ -11,15 +11,19 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
+from paramserver.checkpoint.log import CheckpointLog
+from paramserver.checkpoint.messages import StoragePath
 from paramserver.checkpoint.storage.directory import Directory
-from paramserver.checkpoint.tables.log import TableLog
+from paramserver.checkpoint.tables.catalog import table_log
 from paramserver.cluster import TableStorage
-from paramserver.errors import OutOfMemory, StorageFailed
+from paramserver.errors import BadMessage, OutOfMemory, StorageFailed
 
 T = TypeVar("T")
 
 THREADS = 4
 """The number of slices that a shard reads or writes at a time."""
+MIN_BYTES_PER_SECOND = 100_000
+"""A call that transfers a file may take as long as the file needs at this rate, plus its timeout."""
 NICENESS = 10
 """Lowers the threads' priority, so that pushes come first while all cores are busy."""
 
@@ -30,17 +34,32 @@ class StorageCalls:
     The threads are its own, so that a file system that hangs blocks nothing but checkpoints.
 
     Args:
-        storage: The cluster's storage.
+        storage: The cluster's storage; None in a driver, and in a shard that has none.
         timeout: Seconds that one call, such as writing one slice, may take.
     """
 
-    def __init__(self, storage: Directory, timeout: float) -> None:
-        self.storage = storage
+    def __init__(self, storage: Directory | None, timeout: float) -> None:
+        self._storage = storage
         self._timeout = timeout
         self._threads = ThreadPoolExecutor(THREADS, "storage", _lower_priority)
         self._slots = asyncio.Semaphore(THREADS)
 
-    def log(self, stored: TableStorage) -> TableLog:
+    @property
+    def storage(self) -> Directory:
+        """The cluster's storage. Raises `StorageFailed` if this peer has none."""
+        if self._storage is None:
+            raise StorageFailed("this shard has no cluster.storage: set it on all shards")
+        return self._storage
+
+    def run_log(self, path: StoragePath | None) -> CheckpointLog | None:
+        """Return the log of a run's checkpoints, or None if it is not in this shard's storage."""
+        if path is None or self._storage is None or path.identity != self._storage.identity:
+            return None
+        if {"", ".", ".."} & set(path.prefix.split("/")):
+            raise BadMessage(f"{path.prefix!r:.100} is not a folder in the storage")
+        return CheckpointLog(self._storage.root.sub(path.prefix))
+
+    def log(self, stored: TableStorage) -> CheckpointLog:
         """Return the log of a table's checkpoints.
 
         Raises:
@@ -52,21 +71,22 @@ class StorageCalls:
                 f"storage {self.storage.identity}: cluster.storage must be the same folder or "
                 "bucket on all shards"
             )
-        return TableLog(self.storage, stored.folder)
+        return table_log(self.storage, stored.folder)
 
-    async def run(self, call: Callable[..., T], *arguments: object) -> T:
-        """Return the result of a blocking call.
+    async def run(self, call: Callable[..., T], *arguments: object, size: int = 0) -> T:
+        """Return the result of a blocking call, which transfers ``size`` bytes.
 
         Raises:
             StorageFailed: The storage is full or unreachable, or did not respond in time.
             OutOfMemory: A slice does not fit in memory.
         """
-        loop, location = asyncio.get_running_loop(), self.storage.location
+        loop, timeout = asyncio.get_running_loop(), self._timeout + size // MIN_BYTES_PER_SECOND
+        location = self._storage.location if self._storage else "the directory of the checkpoints"
         try:
-            async with self._slots, asyncio.timeout(self._timeout):
+            async with self._slots, asyncio.timeout(timeout):
                 return await loop.run_in_executor(self._threads, call, *arguments)
         except TimeoutError:
-            raise StorageFailed(f"{location} did not respond for {self._timeout:g} s") from None
+            raise StorageFailed(f"{location} did not respond for {timeout:g} s") from None
         except MemoryError:
             raise OutOfMemory(f"out of memory while using {location}: add a shard") from None
 

@@ -1,4 +1,4 @@
-"""Takes and restores checkpoint snapshots of slices, and sets initial weights."""
+"""Initializes slices from a checkpoint or from initial weights."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ import numpy as np
 
 from paramserver.base import Floats
 from paramserver.config import RowBlock, slice_offsets
-from paramserver.errors import BadMessage, NonFinite, NotReady, Rejected, ShardFull
-from paramserver.shard.jobs import Job
+from paramserver.errors import BadMessage, NonFinite, ShardFull
 from paramserver.shard.memory import allocate
 from paramserver.shard.rows.partition import RowPartition
-from paramserver.shard.slice import Slice, SliceCopy
-from paramserver.shard.table import ShardTable, Work
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.optimizer import state_count
 
@@ -22,69 +21,6 @@ RESTORE_MARGIN = 0.1
 
 A full shard can be slightly over its limit, and its checkpoint must still be restorable.
 """
-
-
-class SnapshotWork(Work):
-    """Work that copies the weights and optimizer state of slices for a checkpoint.
-
-    If ``step`` is None, the slices are copied now. Otherwise each is copied at the start of that BSP
-    step, so the copies form a consistent snapshot even if the slices reach the step at different
-    times. For example, if step 10 is requested, a slice at step 10 is copied now, a slice at step 9
-    is copied by the job that applies step 9, and a slice at step 11 makes the request fail.
-
-    If ``rows`` is True, each slice's rows are pinned at the moment at which it is copied.
-    """
-
-    def __init__(
-        self, table: ShardTable, slices: Sequence[Slice], step: int | None, *, rows: bool = False
-    ) -> None:
-        """Allocate the snapshots, and register them with the slices that are not at ``step`` yet.
-
-        Raises:
-            OutOfMemory: An allocation failed.
-            Rejected: The step has passed, the table is not BSP, or a slice is uninitialized.
-        """
-        super().__init__(table, slices)
-        if step is not None:
-            table.require_steps()
-        for slice_ in slices:
-            if step is not None and slice_.closed_steps > step:
-                raise Rejected(f"slice {slice_.name} is at step {slice_.closed_steps}, past {step}")
-        self.snapshots = [
-            SliceCopy(
-                slice_.closed_steps if step is None else step,
-                tuple(allocate(slice_.size) for _ in range(1 + len(slice_.state))),
-                wants_rows=rows,
-            )
-            for slice_ in slices
-        ]
-        self._slices = slices
-        self._immediate = []
-        for slice_, snapshot in zip(slices, self.snapshots, strict=True):
-            if snapshot.step == slice_.closed_steps:
-                self._immediate.append((slice_, snapshot))
-            else:
-                slice_.request_snapshot(snapshot)
-
-    @property
-    def has_job(self) -> bool:
-        """True if some slices are already at the snapshot's step, so that they can be copied now."""
-        return bool(self._immediate)
-
-    def cancel(self) -> None:
-        """Cancel the pending snapshots and release their memory."""
-        for slice_, snapshot in zip(self._slices, self.snapshots, strict=True):
-            slice_.cancel_snapshot(snapshot)
-        self.snapshots, self._immediate = [], []
-
-    def prepare(self) -> Job:
-        """Return the job that copies the slices that have already reached the snapshot's step."""
-        return Job([op for s, snapshot in self._immediate for op in s.snapshot_ops(snapshot)])
-
-    def finish(self, job: Job) -> None:
-        """Mark the snapshots of the slices that ``job`` has copied as complete."""
-        for slice_, snapshot in self._immediate:
-            slice_.complete_snapshot(snapshot)
 
 
 def require_room(table: ShardTable, partition: RowPartition, size: int) -> None:
@@ -120,18 +56,6 @@ def load_rows(
     if not np.isfinite(block.values).all():
         raise NonFinite(f"cannot load table {table.name!r}: its rows contain NaN or infinity")
     partition.load(store, block)
-
-
-def require_rows(slices: Sequence[Slice], counts: Sequence[int]) -> None:
-    """Check that all rows of a checkpoint have arrived, before the slices are restored from it.
-
-    ``counts`` has the number of records that were sent to each slice. The function raises `NotReady` if
-    a slice without weights has received a different number.
-    """
-    for slice_, count in zip(slices, counts or [0] * len(slices), strict=True):
-        loaded = sum(map(len, slice_.rows.stores)) if slice_.rows is not None else 0
-        if slice_.current is None and loaded != count:
-            raise NotReady(f"slice {slice_.name} has received {loaded} of {count} rows: retry")
 
 
 def restore(

@@ -1,0 +1,306 @@
+"""The log of the checkpoints of one table or run: commits, fencing and garbage collection.
+
+All calls block. The log's directory has these files:
+
+    log/SEGMENT-NUMBER.json     a record: the manifest of a checkpoint, or a seal, which is empty
+    log/SEGMENT-NUMBER.ack      says that this record is a manifest, and was acknowledged
+    log/SEGMENT-NUMBER.damaged  says that a restore has given this checkpoint up
+    log/dropped                 says that the table was dropped
+    SEGMENT-NUMBER-NAME/        the files that a manifest lists
+
+A checkpoint is committed by creating its manifest at the next position, which only one writer can
+do. The manifest is created after all other files, so a checkpoint is either complete or absent.
+
+The first invariant is that an earlier writer can commit nothing once another has taken over. Otherwise
+a shard or a driver that survived in a partition could make its stale weights the newest checkpoint.
+Each new writer therefore starts a new segment of the log, and first seals the earlier segments by
+taking their next position, as in CORFU (Balakrishnan et al. 2012).
+
+For example, shard A has committed position 0-4, and is then cut off from the cluster but not from the
+storage. The cluster restores the table on shard B, which creates the seal 0-5 and loads checkpoint 0-4.
+When A tries to commit at 0-5, the file exists already. A finds that the log has moved on to segment 1,
+and raises `Fenced`. Had A been faster, B would have sealed 0-6 and loaded A's checkpoint 0-5.
+
+The second invariant is that the loss of an acknowledged manifest is noticed. A missing manifest would
+look like a checkpoint that was never taken, and one that is truncated to zero bytes like a seal. The
+writer therefore creates the ``.ack`` file before it acknowledges the checkpoint, and a position with
+that file is a checkpoint whatever has happened to its record. For example, if ``0-4.json`` is emptied,
+``0-4.ack`` makes a restore report it as damaged, instead of going back to checkpoint 0-3 in silence.
+
+Seals and markers are empty files, so that a table can be restored and dropped on a full disk.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from blake3 import blake3
+
+from paramserver.checkpoint.manifest import (
+    MAX_MANIFEST_BYTES,
+    FileDigest,
+    Manifest,
+    decode_manifest,
+    encode_manifest,
+)
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
+
+MIN_KEPT = 2
+"""The fewest intact checkpoints that are kept, so that one is left if the newest is damaged later."""
+MAX_SEAL_CONFLICTS = 100
+READ_BYTES = 16 << 20
+_TOMBSTONE = "log/dropped"
+_POSITION = re.compile(r"(?:log/)?(\d{6,15})-(\d{10,15})(.*)")
+
+
+class LogPosition(NamedTuple):
+    """A position in a log of checkpoints. Its string form sorts in the same order."""
+
+    segment: int
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.segment:06d}-{self.number:010d}"
+
+
+def parse_position(key: str) -> tuple[LogPosition | None, str]:
+    """Split a key or a folder's name into its leading log position, if any, and the rest."""
+    match = _POSITION.fullmatch(key)
+    return (LogPosition(int(match[1]), int(match[2])), match[3]) if match else (None, "")
+
+
+class LogListing(NamedTuple):
+    """The state of a log, as far as the names and sizes of its files show it.
+
+    Attributes:
+        next: The position that the next record would take.
+        checkpoints: The positions of all checkpoints, the newest first. Some may be damaged.
+        acknowledged: The positions of the checkpoints that were acknowledged.
+        damaged: The positions of the checkpoints that a restore has given up.
+        dropped: True if the table was dropped.
+    """
+
+    next: LogPosition
+    checkpoints: list[LogPosition]
+    acknowledged: set[LogPosition]
+    damaged: set[LogPosition]
+    dropped: bool
+
+    @property
+    def newest(self) -> LogPosition | None:
+        """The position of the newest checkpoint that has not been given up, if there is one."""
+        return next((one for one in self.checkpoints if one not in self.damaged), None)
+
+
+class CheckpointLog:
+    """The checkpoints in ``directory``. Every method may also raise the errors of `Directory`."""
+
+    def __init__(self, directory: Directory) -> None:
+        self.directory = directory
+        self.location = directory.location
+
+    def listing(self) -> LogListing:
+        """Read the state of the log without changing it."""
+        sizes = self.directory.list("log")
+        found = [(*parse_position(key), size) for key, size in sizes.items()]
+
+        def having(suffix: str, min_size: int = 0) -> set[LogPosition]:
+            return {at for at, rest, size in found if at and rest == suffix and size >= min_size}
+
+        acknowledged, following = having(".ack"), LogPosition(0, 0)
+        checkpoints = having(".json", 1) | acknowledged
+        if (last := max(having(".json") | acknowledged, default=None)) is not None:
+            following = LogPosition(last.segment + 1, 0)
+            if last in checkpoints:
+                following = LogPosition(last.segment, last.number + 1)
+        newest_first = sorted(checkpoints, reverse=True)
+        return LogListing(
+            following, newest_first, acknowledged, having(".damaged"), _TOMBSTONE in sizes
+        )
+
+    def open(self, segment: int) -> LogListing:
+        """Seal all segments before ``segment``, and return the state of the log.
+
+        Raises:
+            Fenced: Another writer has started a later segment.
+            Rejected: The table was dropped.
+        """
+        conflicts = 0
+        while (listing := self.listing()).next.segment < segment and not listing.dropped:
+            conflicts += not self.directory.create(f"log/{listing.next}.json", b"")
+            if conflicts > MAX_SEAL_CONFLICTS:
+                raise NotReady(f"cannot take over {self.location}: another process keeps writing")
+        self._check_writable(listing, segment)
+        return listing
+
+    def head(self, segment: int, owner: str) -> tuple[LogPosition, Manifest | None]:
+        """Prepare to write a checkpoint as the ``owner`` of ``segment``; raises like `open`.
+
+        Returns:
+            The position for the new checkpoint, and the manifest of the previous one. The manifest is
+            None unless that checkpoint was acknowledged and is still complete. A caller may therefore
+            skip its checkpoint if the manifest has the same content.
+        """
+        listing = self.open(segment)
+        newest = listing.checkpoints[0] if listing.checkpoints else None
+        if newest is None or (manifest := self._read_if_intact(newest)) is None:
+            return listing.next, None
+        if newest.segment == segment and manifest.owner != owner:
+            raise self._fenced()  # two writers have started this segment at the same moment
+        is_valid = newest in listing.acknowledged - listing.damaged and self._is_complete(manifest)
+        return listing.next, manifest if is_valid else None
+
+    def _check_writable(self, listing: LogListing, segment: int) -> None:
+        if listing.dropped:
+            raise Rejected(f"{self.location} was deleted when its table was dropped: drop it again")
+        if listing.next.segment > segment:
+            raise self._fenced()
+
+    def _fenced(self) -> Fenced:
+        return Fenced(
+            f"{self.location} has been restored elsewhere: if two clusters share cluster.storage, "
+            "give each its own cluster.name"
+        )
+
+    def commit(self, position: LogPosition, manifest: Manifest) -> None:
+        """Make a checkpoint the newest. After an error, it may or may not be committed.
+
+        Raises:
+            StorageFailed: Some of its files are not in this directory.
+            NotReady: Another writer was first.
+            Fenced, Rejected: See `open`.
+        """
+        key, content = f"log/{position}.json", encode_manifest(manifest)
+        is_complete, listing = self._is_complete(manifest), self.listing()
+        if not is_complete or listing.next != position:
+            self.abandon([manifest.folder])
+            self._check_writable(listing, position.segment)
+            if listing.next == position:
+                raise StorageFailed(
+                    f"files that were just written are missing from {self.location}: all shards "
+                    "must have the same folder or bucket as cluster.storage"
+                )
+        elif self.directory.create(key, content):
+            # The position may have been free only because its record was garbage collected.
+            listing = self.listing()
+            if listing.checkpoints[:1] == [position] and not listing.dropped:
+                if self._is_complete(manifest):
+                    self.directory.create(f"log/{position}.ack", b"")
+                    return
+                self.directory.delete([key])
+        self._check_writable(self.listing(), position.segment)
+        raise NotReady(f"another process has committed a checkpoint in {self.location}: retry")
+
+    def read(self, position: LogPosition) -> Manifest:
+        """Return the manifest of a checkpoint.
+
+        Raises:
+            BadCheckpoint: The manifest is missing or corrupt.
+        """
+        key = f"log/{position}.json"
+        if (content := self.directory.read(key, MAX_MANIFEST_BYTES)) is None:
+            raise self.damaged(key, "no such file")
+        try:
+            return decode_manifest(content)
+        except BadCheckpoint as error:
+            raise self.damaged(key, str(error)) from None
+
+    def _read_if_intact(self, position: LogPosition) -> Manifest | None:
+        try:
+            return self.read(position)
+        except BadCheckpoint:
+            return None
+
+    def stream(self, folder: str, name: str, digest: FileDigest) -> Iterator[bytes]:
+        """Yield the content of a checkpoint's file in pieces, and verify it after the last piece.
+
+        Raises:
+            BadCheckpoint: The file is missing or corrupt.
+        """
+        key, hasher = f"{folder}/{name}", blake3()
+        for offset in range(0, digest.size + 1, READ_BYTES):  # one byte more reveals a longer file
+            piece = self.directory.read(key, min(READ_BYTES, digest.size + 1 - offset), offset)
+            if piece is None:
+                raise self.damaged(key, "no such file")
+            hasher.update(piece)
+            yield piece
+            if len(piece) < READ_BYTES:
+                break
+        if hasher.hexdigest() != digest.hash:
+            raise self.damaged(key, "checksum mismatch")
+
+    def read_file(self, folder: str, name: str, digest: FileDigest) -> bytes:
+        """Return the verified content of a checkpoint's file; raises like `stream`."""
+        return b"".join(self.stream(folder, name, digest))
+
+    def damaged(self, key: str, reason: str) -> BadCheckpoint:
+        """Return the error that reports the file ``key`` as damaged."""
+        return BadCheckpoint(f"{self.location}/{key} is damaged ({reason})")
+
+    def give_up(self, position: LogPosition) -> None:
+        """Record that a checkpoint is damaged, so that `collect` keeps another one in its place."""
+        self.directory.create(f"log/{position}.damaged", b"")
+
+    def _is_complete(self, manifest: Manifest, sizes: Mapping[str, int] | None = None) -> bool:
+        """Return True if each file of a checkpoint exists and has the size that its manifest lists."""
+        sizes = sizes if sizes is not None else self.directory.list(manifest.folder)
+        files = manifest.files.items()
+        return all(sizes.get(f"{manifest.folder}/{name}") == file.size for name, file in files)
+
+    def collect(self, keep: int) -> None:
+        """Delete the checkpoints before the newest ``keep`` verified ones, and failed writers' files.
+
+        The invariant is that damage to one checkpoint never causes the deletion of another that is
+        still needed. A checkpoint counts toward ``keep`` only if its manifest is intact, all its files
+        have their sizes, and no restore has given it up. Nothing at all is deleted unless the newest
+        checkpoint passes these checks.
+
+        For example, a run keeps 2 checkpoints, and has those of steps 100 and 200. A restore finds a
+        flipped bit in the second, gives it up, and falls back to step 100. When the run has committed
+        step 150, checkpoint 100 stays, because it is one of only two that count.
+
+        Files for positions that have no record yet are kept, because their writer may still commit
+        them.
+        """
+        listing, sizes = self.listing(), self.directory.list("")
+        folders: dict[LogPosition, str] = {}
+        kept: list[LogPosition] = []
+        for position in listing.checkpoints:
+            if len(kept) < keep and (manifest := self._read_if_intact(position)) is not None:
+                folders[position] = f"{manifest.folder}/"
+                if position not in listing.damaged and self._is_complete(manifest, sizes):
+                    kept.append(position)
+        if kept[:1] != listing.checkpoints[:1]:
+            return
+        oldest = kept[-1] if len(kept) == keep else LogPosition(0, 0)
+
+        def is_garbage(key: str) -> bool:
+            position, _ = parse_position(key)
+            if position is None or position >= listing.next:
+                return False
+            if position < oldest or key.startswith("log/"):
+                return position < oldest
+            return position not in listing.checkpoints or not key.startswith(
+                folders.get(position, "")
+            )
+
+        self._delete(filter(is_garbage, sizes))
+
+    def abandon(self, folders: Iterable[str]) -> None:
+        """Delete the files of checkpoints that will never be committed."""
+        for folder in folders:
+            self.directory.delete([*self.directory.list(folder)])
+
+    def drop(self, *, fence: bool = True) -> None:
+        """Delete all checkpoints. If ``fence`` is True, leave a tombstone that stops their writers."""
+        self.directory.create(_TOMBSTONE, b"")
+        self._delete(self.directory.list("").keys() - {_TOMBSTONE})
+        if not fence:
+            self.directory.delete([_TOMBSTONE])
+
+    def _delete(self, keys: Iterable[str]) -> None:
+        """Delete markers, then manifests, then other files, so that a crash leaves nothing damaged."""
+        self.directory.delete(sorted(keys, key=lambda key: (not key.startswith("log/"), key)))

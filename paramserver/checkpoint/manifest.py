@@ -1,0 +1,133 @@
+"""The manifest, which describes one checkpoint of a table or of a run. No I/O.
+
+A manifest lists every file of its checkpoint with its size and BLAKE3 hash, and has a checksum of its
+own. Damage to any file of a checkpoint is therefore detected when that file is read.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, NamedTuple, Self
+
+from pydantic import Field, ValidationError, model_validator
+
+from paramserver.base import content_hash
+from paramserver.checkpoint.messages import FileName, StoredSlice
+from paramserver.cluster.messages import Folder
+from paramserver.config import FrozenModel, RunSpec, TableSpec
+from paramserver.errors import BadCheckpoint
+from paramserver.rpc import Count, Seconds
+from paramserver.scheduler import SavedProgress
+
+FORMAT = "paramserver-checkpoint/6"
+MAX_MANIFEST_BYTES = 32 << 20
+
+
+class FileDigest(NamedTuple):
+    """The size in bytes and the BLAKE3 hash that a file of a checkpoint must have."""
+
+    size: Count
+    hash: str
+
+
+class SavedRun(FrozenModel):
+    """What a run's checkpoint has in addition to its table.
+
+    Attributes:
+        spec: The run's specification, which includes its recipe.
+        progress: The scheduler's state, which says which examples have been trained.
+    """
+
+    spec: RunSpec
+    progress: SavedProgress
+
+
+class Manifest(FrozenModel):
+    """A complete checkpoint.
+
+    Attributes:
+        table: The table's name.
+        spec: The table's specification.
+        owner: Identifies who may write to the checkpoint's segment of the log: an attempt of a table,
+            or the driver of a run.
+        time: When the checkpoint started, in Unix seconds. It has all pushes acknowledged by then.
+        shards: The number of shards that held the table.
+        folder: The folder of the checkpoint's files.
+        slices: The version and the files of each slice.
+        opaque: Further files by name, whose content only the run's task interprets.
+        run: The state of the run; None for a table of the client library.
+    """
+
+    table: Annotated[str, Field(min_length=1, max_length=200)]
+    spec: TableSpec
+    owner: str
+    time: Seconds
+    shards: Count
+    folder: Folder
+    slices: tuple[StoredSlice, ...]
+    opaque: dict[FileName, FileDigest] = Field(default_factory=dict)
+    run: SavedRun | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if len(self.slices) != self.spec.slices or not all(one.files for one in self.slices):
+            raise ValueError(f"it does not list the files of {self.spec.slices} slices")
+        if self.run is None:
+            return self
+        spec, progress, consistency = self.run.spec, self.run.progress, self.spec.consistency
+        found = spec.table, progress.consistency, progress.examples_per_epoch
+        if found != (self.spec, consistency, spec.examples):
+            raise ValueError("the run's state does not match its specification")
+        if consistency == "bsp" and {one.step for one in self.slices} != {progress.updates}:
+            raise ValueError("the run and its slices are not at the same step")
+        return self
+
+    @property
+    def files(self) -> dict[str, FileDigest]:
+        """All files in the checkpoint's folder, by name."""
+        return self.opaque | {
+            slice_file_name(index, number): FileDigest(file.size, file.hash)
+            for index, stored in enumerate(self.slices)
+            for number, file in enumerate(stored.files)
+        }
+
+
+def slice_file_name(index: int, number: int) -> str:
+    """Return the name of the file with this ``number`` among the files of slice ``index``."""
+    return f"{index:04d}-{number:04d}.safetensors"
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    """Return a manifest as JSON, with its format and a checksum."""
+    document = {"format": FORMAT, **manifest.model_dump(mode="json")}
+    if manifest.run is not None:
+        document["run"]["progress"] = manifest.run.progress.to_dict()
+    return json.dumps({**document, "checksum": _checksum(document)}).encode()
+
+
+def decode_manifest(content: bytes) -> Manifest:
+    """Parse a manifest. It is validated even if its checksum matches, because it may be forged.
+
+    Raises:
+        BadCheckpoint: It is corrupt, or has another format.
+    """
+    try:
+        document = json.loads(content)
+        checksum = document.pop("checksum", None)
+        if (version := document.get("format")) != FORMAT:
+            raise BadCheckpoint(f"it has format {version!r:.50}, but this version reads {FORMAT!r}")
+        if checksum != _checksum(document):
+            raise BadCheckpoint("checksum mismatch")
+        del document["format"]
+        # Validate as JSON: pydantic then limits the depth, and rejects strings for numbers.
+        return Manifest.model_validate_json(json.dumps(document), strict=True)
+    except ValidationError as error:
+        detail = error.errors(include_url=False)[0]
+        where = "".join(f"{part}: " for part in detail["loc"][:4])
+        raise BadCheckpoint(f"{where}{detail['msg']}") from None
+    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+        raise BadCheckpoint("it is not a manifest" if content else "it is empty") from None
+
+
+def _checksum(document: dict[str, object]) -> str:
+    return content_hash(json.dumps(document, sort_keys=True).encode())

@@ -1,0 +1,123 @@
+"""A driver's right to add checkpoints to a run's log. All calls block."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+
+from blake3 import blake3
+
+from paramserver.checkpoint.log import READ_BYTES, CheckpointLog, LogPosition
+from paramserver.checkpoint.manifest import FileDigest, Manifest
+from paramserver.checkpoint.runs.saved import (
+    BEST_FILE,
+    Checkpoint,
+    attempt_and_step,
+    folder_name,
+    newest_valid,
+)
+from paramserver.checkpoint.storage.directory import OnProgress
+from paramserver.errors import BadCheckpoint, Fenced, LockLost
+
+
+class RunLog:
+    """Commits the checkpoints of one driver, in a segment of the log that belongs to it alone.
+
+    The driver that starts last wins: its segment fences those of all earlier drivers, which raise
+    `LockLost` at their next checkpoint. Every method may also raise `StorageFailed`.
+
+    Args:
+        checkpoints: The run's log.
+        segment: The driver's segment. By default, `take_over` chooses one after the log's last.
+        since: Checkpoints in earlier segments than this belong to another run of the same name.
+        owner: The ID that this driver had earlier, if it continues an interrupted upload.
+
+    Attributes:
+        newest: The manifest that this driver has committed last, if any.
+    """
+
+    def __init__(
+        self,
+        checkpoints: CheckpointLog,
+        segment: int | None = None,
+        *,
+        since: int = 0,
+        owner: str | None = None,
+    ) -> None:
+        self.checkpoints, self.segment, self._since = checkpoints, segment, since
+        self.owner = owner or secrets.token_hex(8)
+        self.newest: Manifest | None = None
+
+    def take_over(self) -> tuple[LogPosition, Manifest | None]:
+        """Fence all earlier drivers, and return what `CheckpointLog.head` does.
+
+        Raises:
+            LockLost: A later driver has taken over.
+        """
+        if self.segment is None:
+            self.segment = self.checkpoints.listing().next.segment + 1
+        with self._fencing():
+            return self.checkpoints.head(self.segment, self.owner)
+
+    def positions(self) -> list[LogPosition]:
+        """Return the positions of the run's checkpoints, the newest first. Some may be damaged."""
+        return [at for at in self.checkpoints.listing().checkpoints if at.segment >= self._since]
+
+    def latest(self) -> Checkpoint | None:
+        """Return the run's newest valid checkpoint, if it has any; raises like `newest_valid`."""
+        return newest_valid(self.checkpoints, self.positions())
+
+    def write_file(
+        self, folder: str, path: Path, on_progress: OnProgress = lambda _: None
+    ) -> FileDigest:
+        """Store a local file in a checkpoint's ``folder`` under its own name, and return its digest."""
+        hasher, size = blake3(), 0
+        with path.open("rb") as file:
+            while piece := file.read(READ_BYTES):
+                hasher.update(piece)
+                size += len(piece)
+        self.checkpoints.directory.write_file(f"{folder}/{path.name}", path, on_progress)
+        return FileDigest(size, hasher.hexdigest())
+
+    def commit(self, position: LogPosition, manifest: Manifest) -> None:
+        """Make a checkpoint the run's newest; raises like `take_over` and `CheckpointLog.commit`."""
+        with self._fencing():
+            self.checkpoints.commit(position, manifest)
+        self.newest = manifest
+
+    def add_copy(
+        self, manifest: Manifest, source: Path, on_progress: OnProgress = lambda _: None
+    ) -> Manifest:
+        """Commit a copy of another log's checkpoint, whose files are in the local folder ``source``.
+
+        Returns:
+            The manifest of the copy.
+
+        Raises:
+            BadCheckpoint: One of the files is missing or corrupt.
+            LockLost: A later driver has taken over.
+        """
+        position, previous = self.take_over()
+        if previous and (previous.owner, previous.slices) == (self.owner, manifest.slices):
+            self.newest = previous
+            return previous
+        folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner)
+        opaque = dict(manifest.opaque)
+        for name, digest in manifest.files.items():
+            path = source / name
+            if not path.is_file() or self.write_file(folder, path, on_progress) != digest:
+                if name != BEST_FILE:
+                    raise BadCheckpoint(f"{path} is damaged or missing")
+                del opaque[name]
+        copy = manifest.model_copy(update={"folder": folder, "owner": self.owner, "opaque": opaque})
+        self.commit(position, copy)
+        return copy
+
+    @contextlib.contextmanager
+    def _fencing(self) -> Iterator[None]:
+        try:
+            yield
+        except Fenced:
+            raise LockLost(f"another driver has taken over {self.checkpoints.location}") from None

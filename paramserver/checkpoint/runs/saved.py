@@ -1,0 +1,241 @@
+"""Finds the checkpoint that a run resumes from. All calls block.
+
+A run's directory, which may be a prefix in an object store, has a `CheckpointLog` in ``checkpoints/``.
+Unlike a table of the client library, a run can repeat the steps that a damaged checkpoint had. It
+therefore falls back to the previous checkpoint by itself, and says how many steps it repeats.
+
+`load_latest` verifies the manifest and the small files. The slices are verified while the shards load
+them, so that they are read only once. If one of them is damaged, the driver calls
+`Checkpoint.previous`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from paramserver.base import open_atomic, pluralize
+from paramserver.checkpoint.log import CheckpointLog, LogPosition, parse_position
+from paramserver.checkpoint.manifest import Manifest, SavedRun
+from paramserver.checkpoint.storage.directory import open_directory
+from paramserver.checkpoint.storage.identity import find_storage
+from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
+from paramserver.config import RunSpec
+from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.scheduler import SavedProgress
+
+log = logging.getLogger(__name__)
+
+CHECKPOINTS_DIR = "checkpoints"
+MODEL_FILE = "model.safetensors"
+BEST_FILE = "best.safetensors"
+"""The best model so far. A run can resume from a checkpoint whose copy of it is damaged."""
+MODEL_INFO_FILE = "model.json"
+"""The opaque file of a checkpoint with what a task needs for a model file, apart from the weights."""
+_FOLDER = re.compile(r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})-[0-9a-f]+")
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A checkpoint of a run.
+
+    Attributes:
+        log: The log that has it.
+        manifest: Its manifest.
+        spec: The run's specification.
+        run: The scheduler's state, from `paramserver.scheduler.machine.run.Run.progress`.
+        home: The local directory with the run's other files, such as its events.
+        older: The positions of the checkpoints to fall back to, the newest first.
+        is_named: True if the user chose this very checkpoint, which may not be the newest.
+    """
+
+    log: CheckpointLog
+    manifest: Manifest
+    spec: RunSpec
+    run: Mapping[str, Any]
+    home: Path
+    older: Sequence[LogPosition] = ()
+    is_named: bool = False
+
+    @classmethod
+    def of(
+        cls, checkpoints: CheckpointLog, manifest: Manifest, older: Sequence[LogPosition] = ()
+    ) -> Checkpoint:
+        """Return the checkpoint that a manifest describes; raise `BadCheckpoint` if it is no run's."""
+        if manifest.run is None:
+            raise BadCheckpoint(f"{checkpoints.location} has the checkpoints of a table, not a run")
+        home, progress = parse_location(checkpoints.location).parent, manifest.run.progress
+        return cls(checkpoints, manifest, manifest.run.spec, progress.to_dict(), home, older)
+
+    @property
+    def directory(self) -> Path:
+        """The path or URL of the checkpoint's folder, which names it in messages and in commands."""
+        return parse_location(self.log.location) / self.manifest.folder
+
+    @property
+    def step(self) -> int:
+        """The BSP step, or the number of server updates in SSP and ASP."""
+        return step_of(self.run)
+
+    def with_own_state(self) -> Manifest:
+        """Return the manifest with `run` as the scheduler's state, which a caller may have replaced."""
+        run = SavedRun(spec=self.spec, progress=SavedProgress.from_dict(self.run, self.spec))
+        return self.manifest.model_copy(update={"run": run})
+
+    def read(self, name: str) -> bytes:
+        """Return the content of one of the checkpoint's files.
+
+        Raises:
+            BadCheckpoint: The file is missing or corrupt.
+        """
+        if (digest := self.manifest.files.get(name)) is None:
+            raise BadCheckpoint(f"checkpoint {self.directory} has no {name}")
+        return self.log.read_file(self.manifest.folder, name, digest)
+
+    def fetch(self, name: str, path: Path) -> None:
+        """Copy one of the checkpoint's opaque files to ``path``, atomically; raises like `read`."""
+        with open_atomic(path) as file:
+            file.writelines(self.log.stream(self.manifest.folder, name, self.manifest.opaque[name]))
+
+    def previous(self, damage: BadCheckpoint) -> Checkpoint:
+        """Give this checkpoint up because of ``damage``, and return the newest valid one before it.
+
+        Raises:
+            BadCheckpoint: There is none.
+        """
+        position, _ = parse_position(self.manifest.folder)
+        assert position is not None
+        return _first_valid(self.log, self.older, {position: damage})
+
+
+def step_of(run: Mapping[str, Any]) -> int:
+    """Return the step number for a checkpoint, given the scheduler's saved state ``run``."""
+    return int(run["step"] if run["consistency"] == "bsp" else run["steps"])
+
+
+def folder_name(position: LogPosition, attempt: int, step: int, writer: str) -> str:
+    """Return the name of a checkpoint's folder. The hexadecimal ``writer`` makes it unique."""
+    return f"{position}-attempt{attempt}-step{step}-{writer}"
+
+
+def attempt_and_step(folder: str | None) -> tuple[int, int]:
+    """Return the attempt and the step in a checkpoint's name, or zeros if it is not such a name."""
+    match = _FOLDER.fullmatch(folder or "")
+    return (int(match[1]), int(match[2])) if match else (0, 0)
+
+
+def is_ahead(checkpoint: str | None, other: str | None) -> bool:
+    """Return True if the checkpoint of this name has a later attempt or a later step than ``other``."""
+    return any(map(int.__gt__, attempt_and_step(checkpoint), attempt_and_step(other)))
+
+
+def run_location(location: Path) -> Path:
+    """Return a run's directory or URL, given that or the location of one or all of its checkpoints."""
+    if _FOLDER.fullmatch(location.name):
+        location = location.parent
+    return location.parent if location.name == CHECKPOINTS_DIR else location
+
+
+def open_log(run: Path) -> CheckpointLog:
+    """Return the log of the run that has this directory or URL."""
+    return CheckpointLog((find_storage(run) or open_directory(run)).sub(CHECKPOINTS_DIR))
+
+
+def has_checkpoints(run: Path) -> bool:
+    """Return True if the run with this directory or URL has any checkpoint, even a damaged one."""
+    exists = isinstance(run, ObjectUrl) or (run / CHECKPOINTS_DIR).is_dir()
+    return exists and bool(open_log(run).listing().checkpoints)
+
+
+def newest_manifest(run: Path) -> Manifest | None:
+    """Return the newest intact manifest of the run with this directory or URL, without any warning."""
+    for position in open_log(run).listing().checkpoints if has_checkpoints(run) else ():
+        with contextlib.suppress(BadCheckpoint):
+            return open_log(run).read(position)
+    return None
+
+
+def load_latest(location: Path) -> Checkpoint:
+    """Return a run's newest valid checkpoint, and log a warning if newer ones are damaged.
+
+    Args:
+        location: The directory or URL of a run or of its checkpoints. If it is the folder of a single
+            checkpoint, no other checkpoint is used in its place.
+
+    Raises:
+        BadCheckpoint: There is no checkpoint, or all are damaged.
+        StorageFailed: The directory cannot be read at the moment.
+    """
+    run = run_location(location)
+    if not isinstance(location, ObjectUrl) and not location.is_dir():
+        raise BadCheckpoint(f"{location}: no such directory")
+    checkpoints = open_log(run)
+    positions = checkpoints.listing().checkpoints
+    if is_named := bool(_FOLDER.fullmatch(location.name)):
+        positions = [one for one in positions if one == parse_position(location.name)[0]]
+    if (checkpoint := newest_valid(checkpoints, positions)) is None:
+        raise BadCheckpoint(
+            f"{location} contains no checkpoint: pass the directory of a run with checkpoints (see "
+            f"checkpoint.every), or one of the folders in its {CHECKPOINTS_DIR}/"
+        )
+    return replace(checkpoint, is_named=is_named)
+
+
+def newest_valid(checkpoints: CheckpointLog, positions: Sequence[LogPosition]) -> Checkpoint | None:
+    """Return the first valid checkpoint at ``positions``, or None if there are no positions.
+
+    Raises:
+        BadCheckpoint: All are damaged.
+    """
+    return _first_valid(checkpoints, positions, {}) if positions else None
+
+
+def _first_valid(
+    checkpoints: CheckpointLog,
+    positions: Sequence[LogPosition],
+    damage: dict[LogPosition, BadCheckpoint],
+) -> Checkpoint:
+    for at, position in enumerate(positions):
+        try:
+            manifest = checkpoints.read(position)
+            if parse_position(manifest.folder)[0] != position:
+                raise checkpoints.damaged(f"log/{position}.json", "it is another checkpoint's")
+            for name in sorted(manifest.opaque.keys() - {BEST_FILE}):
+                deque(checkpoints.stream(manifest.folder, name, manifest.opaque[name]), maxlen=0)
+        except BadCheckpoint as error:
+            damage[position] = error
+            continue
+        checkpoint = Checkpoint.of(checkpoints, manifest, positions[at + 1 :])
+        if damage:
+            _announce_fallback(checkpoint, damage)
+        return checkpoint
+    reasons = "; ".join(map(str, damage.values()))
+    raise BadCheckpoint(
+        f"{reasons}: put back a copy, because no older checkpoint can take its place"
+    )
+
+
+def _announce_fallback(checkpoint: Checkpoint, damage: Mapping[LogPosition, BadCheckpoint]) -> None:
+    """Warn that a run goes back to ``checkpoint``, and make the collector keep that checkpoint."""
+    checkpoints = checkpoint.log
+    # The names of the folders tell the steps even if the manifests are lost.
+    folders = {key.partition("/")[0] for key in checkpoints.directory.list("")}
+    steps = [attempt_and_step(name)[1] for name in folders if parse_position(name)[0] in damage]
+    repeated = pluralize(max(*steps, checkpoint.step) - checkpoint.step, "step") if steps else None
+    log.warning(
+        "%s: falling back to the checkpoint of step %d, which repeats %s",
+        *(
+            "; ".join(map(str, damage.values())),
+            checkpoint.step,
+            repeated or "the steps since then",
+        ),
+    )
+    with contextlib.suppress(StorageFailed):  # in a read-only directory nothing is collected either
+        for position in damage:
+            checkpoints.give_up(position)

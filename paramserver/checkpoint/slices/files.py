@@ -1,0 +1,216 @@
+"""Encodes one slice as safetensors files, and decodes it, without stalling the event loop.
+
+File 0 of a slice has its dense arrays: ``weights``, ``state.0``, ``state.1`` and so on. A slice's rows
+may take gigabytes, so they follow in further files of about `FILE_BYTES`. Each has the ``keys`` and the
+``records`` of some rows of one row store, in ascending order of the keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Protocol
+
+import numpy as np
+import safetensors.numpy
+from blake3 import blake3
+
+from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.log import CheckpointLog
+from paramserver.checkpoint.manifest import FileDigest, slice_file_name
+from paramserver.checkpoint.messages import SliceFile, StoredSlice
+from paramserver.checkpoint.storage.directory import Content
+from paramserver.checkpoint.tensors import Tensors, encode_tensors
+from paramserver.config import RowBlock
+from paramserver.errors import BadCheckpoint, BadMessage
+from paramserver.shard import (
+    WEIGHTS_TENSOR,
+    RowPartition,
+    RowSnapshot,
+    ShardTable,
+    Slice,
+    SliceSnapshot,
+    chunk_rows,
+    load_rows,
+    load_snapshot,
+    read_pinned,
+    require_room,
+)
+
+FILE_BYTES = 16 << 20
+
+
+class SliceFiles(Protocol):
+    """The place of one checkpoint's slices. A file is named by its slice's index and its number."""
+
+    async def write(self, index: int, number: int, pieces: Sequence[Content]) -> None:
+        """Store a file, whose content is the concatenation of ``pieces``."""
+
+    async def read(self, index: int, number: int, file: SliceFile) -> bytes:
+        """Return a file's verified content; raise `BadCheckpoint` if it is missing or corrupt."""
+
+
+@dataclass(frozen=True, slots=True)
+class FolderFiles:
+    """The `SliceFiles` in a checkpoint's ``folder``, which this process reads and writes itself."""
+
+    calls: StorageCalls
+    log: CheckpointLog
+    folder: str
+
+    async def write(self, index: int, number: int, pieces: Sequence[Content]) -> None:
+        """See `SliceFiles.write`."""
+        key = f"{self.folder}/{slice_file_name(index, number)}"
+        await self.calls.run(self.log.directory.write, key, *pieces, size=sum(map(len, pieces)))
+
+    async def read(self, index: int, number: int, file: SliceFile) -> bytes:
+        """See `SliceFiles.read`."""
+        name, digest = slice_file_name(index, number), FileDigest(file.size, file.hash)
+        return await self.calls.run(self.log.read_file, self.folder, name, digest, size=file.size)
+
+
+async def write_slice(
+    calls: StorageCalls,
+    files: SliceFiles,
+    index: int,
+    snapshot: SliceSnapshot,
+    *,
+    weights_only: bool = False,
+) -> StoredSlice:
+    """Store the snapshot of slice ``index``, and return its entry for the manifest.
+
+    Args:
+        calls: Runs the encoding on a thread.
+        files: Where to store the slice.
+        index: The slice's index in its table.
+        snapshot: The slice's pinned state.
+        weights_only: True to omit the optimizer state and the counters of IDs that have no row yet.
+
+    Raises:
+        StorageFailed, OutOfMemory: See `StorageCalls.run`.
+    """
+    tensors, rows = snapshot.tensors, snapshot.rows
+    if weights_only:
+        tensors = {WEIGHTS_TENSOR: tensors[WEIGHTS_TENSOR]}
+    pieces, file = await calls.run(_encode, tensors)
+    await files.write(index, 0, pieces)
+    written = [file]
+    if rows is not None:
+        widths = (
+            [one.dim for one in rows.partition.tables] if weights_only else rows.partition.widths
+        )
+        async with aclosing(_batches(rows, len(widths))) as batches:
+            async for store, blocks in batches:
+                pieces, file = await calls.run(_encode_rows, store, blocks, widths[store])
+                await files.write(index, len(written), pieces)
+                written.append(file)
+    return StoredSlice(snapshot.updates, snapshot.step, written)
+
+
+def _encode(tensors: Tensors, store: int = 0, rows: int = 0) -> tuple[Sequence[Content], SliceFile]:
+    pieces, hasher = encode_tensors(tensors), blake3()
+    for piece in pieces:
+        hasher.update(piece)
+    return pieces, SliceFile(sum(map(len, pieces)), hasher.hexdigest(), store, rows)
+
+
+def _encode_rows(
+    store: int, blocks: Sequence[RowBlock], width: int
+) -> tuple[Sequence[Content], SliceFile]:
+    keys = np.concatenate([block.keys for block in blocks])
+    records = np.concatenate([block.values[:, :width] for block in blocks])
+    return _encode(row_file_tensors(RowBlock(keys, records)), store, len(keys))
+
+
+def row_file_tensors(block: RowBlock) -> Tensors:
+    """Return the tensors of the file that stores a block of rows."""
+    return {"keys": block.keys, "records": block.values}
+
+
+def decode(content: bytes) -> Tensors:
+    """Return the tensors in a file of a slice; raise `BadCheckpoint` if it is not a valid file."""
+    try:
+        return safetensors.numpy.load(content)
+    except (safetensors.SafetensorError, KeyError) as error:
+        raise BadCheckpoint(f"a stored slice is not a safetensors file: {error}") from None
+
+
+async def _batches(rows: RowSnapshot, stores: int) -> AsyncGenerator[tuple[int, list[RowBlock]]]:
+    """Split the rows of a snapshot's first ``stores`` row stores into the content of files.
+
+    Yields the index of each file's row store, and the file's blocks of rows.
+    """
+    for store in range(stores):
+        blocks: list[RowBlock] = []
+        async with aclosing(read_pinned(rows, store)) as chunks:
+            async for block in chunks:
+                blocks.append(block)
+                if sum(one.nbytes for one in blocks) >= FILE_BYTES:
+                    yield store, blocks
+                    blocks = []
+        if blocks:
+            yield store, blocks
+
+
+async def restore_slice(
+    calls: StorageCalls,
+    files: SliceFiles,
+    stored: StoredSlice,
+    table: ShardTable,
+    slice_: Slice,
+    is_wanted: Callable[[], bool],
+) -> bool:
+    """Initialize a slice from its files; return False once it no longer ``is_wanted``.
+
+    Raises:
+        BadCheckpoint: A file is missing, corrupt, or does not match the table.
+        ShardFull: The rows do not fit in ``cluster.shard_memory``.
+        StorageFailed, OutOfMemory, NonFinite: See `StorageCalls.run` and `load_snapshot`.
+    """
+
+    async def read(number: int) -> Tensors:
+        return await calls.run(decode, await files.read(slice_.index, number, stored.files[number]))
+
+    rows = RowPartition(table.spec, table.memory) if table.spec.rows else None
+    row_files = stored.files[1:]
+    if not stored.files or any(rows is None or one.store >= len(rows.stores) for one in row_files):
+        raise _mismatch(slice_)
+    if rows is not None:
+        left = sum(file.rows * rows.stores[file.store].row_bytes for file in row_files)
+        for number, file in enumerate(row_files, 1):
+            if not is_wanted():
+                return False
+            require_room(table, rows, left)
+            await _load_rows(table, slice_, rows, file, await read(number))
+            left -= file.rows * rows.stores[file.store].row_bytes
+    snapshot = SliceSnapshot(stored.updates, stored.step, await read(0))
+    if not is_wanted():
+        return False
+    load_snapshot(table, slice_, snapshot, rows)
+    return True
+
+
+async def _load_rows(
+    table: ShardTable, slice_: Slice, rows: RowPartition, file: SliceFile, tensors: Tensors
+) -> None:
+    width, count = rows.widths[file.store], file.rows
+    found = {name: (array.dtype.name, array.shape) for name, array in tensors.items()}
+    if found != {"keys": ("uint64", (count,)), "records": ("float32", (count, width))}:
+        raise _mismatch(slice_)
+    block = RowBlock(tensors["keys"], tensors["records"])
+    size = max(chunk_rows(width) // 4, 1)  # adding a row also moves several in a growing index
+    if (block.keys[1:] <= block.keys[:-1]).any():
+        raise _mismatch(slice_)
+    for start in range(0, count, size):
+        try:
+            load_rows(table, slice_.index, rows, file.store, block.part(start, start + size))
+        except BadMessage:
+            raise _mismatch(slice_) from None
+        await asyncio.sleep(0)
+    table.restored_rows += count
+
+
+def _mismatch(slice_: Slice) -> BadCheckpoint:
+    return BadCheckpoint(f"the stored rows of slice {slice_.name} do not match its table")

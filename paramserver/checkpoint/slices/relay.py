@@ -1,0 +1,164 @@
+"""Passes the files of slices through a run's driver, for shards that cannot reach its directory.
+
+Every connection goes from the driver to a shard, because a driver may be behind a firewall. The shard
+therefore cannot send a request of its own. It lists the files that it wants to write or read in its
+replies to the driver's long poll, and the driver then moves each of them with a `RelayFile` request.
+The driver has only a few files in memory at a time, however large the table is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from paramserver.base import LONG_POLL_FRACTION, Notifier, root_cause
+from paramserver.checkpoint.messages import (
+    Acknowledged,
+    PendingFile,
+    RelayFile,
+    SliceFile,
+    StoredSlice,
+    TransferStatus,
+)
+from paramserver.checkpoint.storage.directory import Content
+from paramserver.errors import NotReady
+from paramserver.rpc import Request, Response, collect_handlers, handles
+
+SESSION_TIMEOUTS = 3
+"""The multiple of ``cluster.timeout`` after which a shard gives up on a requester that is silent."""
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """A file that waits for the driver, which last asked for it at the event loop time ``seen``."""
+
+    file: PendingFile
+    pieces: Sequence[Content]
+    moved: asyncio.Future[bytes]
+    seen: float
+
+
+class FileRelay:
+    """A shard's side of the relay. Each slice of a transfer has at most one pending file.
+
+    A transfer is named by its table and by the ID that the driver has given it.
+
+    Args:
+        timeout: ``cluster.timeout`` in seconds.
+
+    Attributes:
+        changes: Notified when a file becomes pending. Notify it also when a transfer ends.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self.handlers = collect_handlers(self)
+        self.changes = Notifier()
+        self._timeout = timeout
+        self._waiting: dict[tuple[str, str, int], _Waiting] = {}
+
+    async def poll(
+        self,
+        transfer: tuple[str, str],
+        slices: Iterable[int],
+        known: Collection[PendingFile],
+        has_ended: Callable[[], bool],
+    ) -> list[PendingFile]:
+        """Wait until some ``slices`` have pending files that are not ``known``, and return those.
+
+        The wait also ends when the transfer ``has_ended``, and when the long poll times out.
+        """
+        keys, now = [(*transfer, index) for index in slices], asyncio.get_running_loop().time
+
+        def new_files() -> list[PendingFile]:
+            waiting = [self._waiting[key] for key in keys if key in self._waiting]
+            for one in waiting:
+                one.seen = now()
+            return [one.file for one in waiting if one.file not in known]
+
+        wait = LONG_POLL_FRACTION * self._timeout
+        await self.changes.until(lambda: has_ended() or bool(new_files()), wait)
+        return new_files()
+
+    async def exchange(
+        self, transfer: tuple[str, str], index: int, number: int, pieces: Sequence[Content]
+    ) -> bytes:
+        """Wait until the driver has moved a file, and return the content that the driver has sent.
+
+        ``pieces`` are the content of a file to write, and are empty for a file to read.
+
+        Raises:
+            NotReady: The driver has stopped polling.
+        """
+        loop, key = asyncio.get_running_loop(), (*transfer, index)
+        file = PendingFile(index, number, sum(map(len, pieces)))
+        waiting = self._waiting[key] = _Waiting(file, pieces, loop.create_future(), loop.time())
+        self.changes.notify()
+        try:
+            while not (await asyncio.wait([waiting.moved], timeout=self._timeout))[0]:
+                is_taken = self._waiting.get(key) is not waiting  # the transport bounds the sending
+                if not is_taken and loop.time() - waiting.seen > SESSION_TIMEOUTS * self._timeout:
+                    raise NotReady(f"the driver has stopped moving the files of {transfer[0]!r}")
+            return waiting.moved.result()
+        finally:
+            if self._waiting.get(key) is waiting:
+                del self._waiting[key]
+
+    @handles(RelayFile)
+    def _move(self, request: Request[RelayFile]) -> Response:
+        message = request.message
+        key = message.table, message.checkpoint, message.file.slice
+        if (waiting := self._waiting.get(key)) is None or waiting.file != message.file:
+            raise NotReady(f"the transfer of table {message.table!r} was canceled: retry")
+        del self._waiting[key]
+        content = bytes(request.body)
+        # The pieces are the slice's pinned arrays, so the writer must wait until they are sent.
+        return Response(Acknowledged(), waiting.pieces, lambda: waiting.moved.set_result(content))
+
+
+@dataclass(frozen=True, slots=True)
+class RelayedFiles:
+    """The `SliceFiles` of a ``transfer`` that the run's driver reads and writes for this shard."""
+
+    relay: FileRelay
+    transfer: tuple[str, str]
+
+    async def write(self, index: int, number: int, pieces: Sequence[Content]) -> None:
+        """See `SliceFiles.write`."""
+        await self.relay.exchange(self.transfer, index, number, pieces)
+
+    async def read(self, index: int, number: int, file: SliceFile) -> bytes:
+        """See `SliceFiles.read`. The driver has verified the content."""
+        return await self.relay.exchange(self.transfer, index, number, ())
+
+
+async def follow_transfer(
+    poll: Callable[[list[PendingFile]], Awaitable[TransferStatus]],
+    move: Callable[[PendingFile], Awaitable[None]],
+) -> list[StoredSlice]:
+    """Poll a primary until it has written or loaded its slices, and move the files that it asks for.
+
+    Polling continues while files are being moved, so a slow directory does not look like a dead driver.
+
+    Args:
+        poll: Sends the request, given the files that are being moved.
+        move: Reads or writes one file for the primary.
+
+    Returns:
+        The slices that the primary has written.
+    """
+    moving: dict[PendingFile, None] = {}
+
+    async def move_one(file: PendingFile) -> None:
+        await move(file)
+        del moving[file]
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            while (status := await poll([*moving])).written is None:
+                for file in status.pending:
+                    moving[file] = None
+                    group.create_task(move_one(file))
+    except BaseExceptionGroup as errors:
+        raise root_cause(errors) from None
+    return status.written
