@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
-from safetensors.numpy import load_file
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import Consistency, new_identity
@@ -94,9 +93,6 @@ class RowTask:
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         write_safetensors(path, {"dense": weights}, metadata)
-
-    def load(self, path: Path) -> Floats:
-        return load_file(path)["dense"]
 
     def has_diverged(self, weights: Floats) -> bool:
         return False

@@ -20,7 +20,7 @@ from paramserver.config.spec.groups import Groups
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.errors import OutOfMemory, ParamserverError
-from paramserver.shard import snapshots
+from paramserver.shard import loading
 from paramserver.shard.applier import Applier
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork, accept_sums
@@ -119,7 +119,7 @@ class FakeShard:
         )
         self.load_table(spec)
         assert sum(slice_.size for slice_ in self.slices) == SIZE
-        assert snapshots.initialize(self.table, self.slices, np.zeros(SIZE, np.float32)) == 3
+        assert loading.initialize(self.table, self.slices, np.zeros(SIZE, np.float32)) == 3
         self.runners = {optimizer: runner_of(optimizer) for optimizer in self.table.optimizers}
 
     def load_table(self, spec: TableSpec, attempt: int = 1) -> None:
