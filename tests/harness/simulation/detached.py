@@ -8,19 +8,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
 
-from paramserver.checkpoint.runs.files import MANIFEST, MODEL_FILE, STORED_SUFFIX, StoredSlices
+from paramserver.checkpoint.runs.run_log import RunLog
+from paramserver.checkpoint.runs.saved import MODEL_FILE, open_log
 from paramserver.checkpoint.storage.directory import Content
-from paramserver.checkpoint.tables.runs import ROOT as SLICES_ROOT
-from paramserver.checkpoint.tables.runs import RunSlices
 from paramserver.config.spec.run import RunSpec
-from paramserver.errors import LockLost, ParamserverError
+from paramserver.errors import BadCheckpoint, LockLost, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.detached.client import StoredRuns
@@ -29,7 +27,7 @@ from paramserver.training.detached.stored import RunState, StoredRun, open_runs
 from paramserver.training.detached.writer import RunWriter, StoredDriver
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
-from paramserver.training.driver.restarts import drive, latest_resume
+from paramserver.training.driver.restarts import drive
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_clock
@@ -42,7 +40,7 @@ from tests.harness.simulation.scenario import generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import ArithmeticTask, RunOutcome
 
-SHARDS, WORK, CHECKPOINT_INTERVAL = 3, 0.3, 1.0
+SHARDS, WORK, CHECKPOINT_INTERVAL, KEPT = 3, 0.3, 1.0, 2
 PAUSE_TIMEOUT, RUN_TIMEOUT = 60.0, 400.0
 DRIVER_FAULTS = ("kill driver", "freeze driver", "kill host", "freeze host", "freeze both")
 FAULTS = (*DRIVER_FAULTS, *DRIVER_FAULTS, "kill all", "full disk", "depose", "lossy")
@@ -75,12 +73,11 @@ class DetachedScenario:
 
 
 class CheckedDirectory(MemoryDirectory):
-    """A storage in which it is a violation if the run's state lacks a part or a slice."""
+    """A storage in which it is a violation if the run's state or its last checkpoint lacks a file."""
 
     def __init__(self, loop: SimulatedLoop, run: str) -> None:
         super().__init__()
         self._loop, self._run = loop, StoredRun(self, run)
-        self._slices = RunSlices(self, run)
 
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`."""
@@ -95,12 +92,14 @@ class CheckedDirectory(MemoryDirectory):
     def _check(self, changed: Sequence[str]) -> None:
         if changed and (state := self._run.state()) is not None:
             try:
-                for name, parts in self._run.read_index(state).items():
-                    content = b"".join(map(self._run.read_part, parts))
-                    if name.endswith(f"{STORED_SUFFIX}/{MANIFEST}"):
-                        stored = StoredSlices.model_validate(json.loads(content)["stored"])
-                        for index, file in enumerate(stored.slices):
-                            self._slices.read_slice(stored.checkpoint, index, file)
+                for parts in self._run.read_index(state).values():
+                    for part in parts:
+                        self._run.read_part(part)
+                if (checkpoint := self._run.log(state).latest()) is not None:
+                    for name in checkpoint.manifest.files:
+                        checkpoint.read(name)
+                elif state.checkpoint is not None:
+                    raise BadCheckpoint(f"{state.checkpoint} is gone")
             except ParamserverError as error:
                 self._loop.violations.append(
                     f"the state of tenure {state.tenure} is broken: {error}"
@@ -146,32 +145,20 @@ class DetachedCluster:
         result = Result(spec.name, "simulation")
         if state is not None:
             writer = RunWriter(self.stored, state, output)
-            train = partial(
-                self._train, peer, result, output, state.tenure, writer.inheritable.copy
-            )
+            train = partial(self._train, peer, result, output, state.tenure, writer.log)
             await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
             return
         runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
         await runs.submit(spec.name, {}, {}, peer.me)
         with contextlib.suppress(LockLost):  # without a release, a shard finishes the run
-            await self._train(peer, result, output, 0)
+            await self._train(peer, result, output, 0, RunLog(open_log(output)))
 
     async def _train(
-        self,
-        peer: Peer,
-        result: Result,
-        output: Path,
-        tenure: int,
-        inheritable: Callable[[], Iterable[str]] = tuple,
+        self, peer: Peer, result: Result, output: Path, tenure: int, log: RunLog
     ) -> None:
-        plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, CHECKPOINT_INTERVAL, 2)
-        plan = replace(
-            plan,
-            resume=latest_resume(plan, output),
-            tenure=tenure,
-            pause_timeout=PAUSE_TIMEOUT,
-            inheritable=inheritable,
-        )
+        plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, CHECKPOINT_INTERVAL, KEPT)
+        plan = replace(plan, log=log, tenure=tenure, pause_timeout=PAUSE_TIMEOUT)
+        plan = replace(plan, resume=plan.latest_resume())
         drivers: list[Driver] = []
 
         def receive(state: RunDocument) -> None:
@@ -249,7 +236,8 @@ async def run_detached_scenario(
         check_final_state(outcome, fault_free=False)
         # A shard that was frozen may finish its part of a checkpoint after the run has ended.
         froze = any(kind.startswith("freeze") for kind, *_ in scenario.faults)
-        if (left := world.storage.list(SLICES_ROOT)) and not froze:
-            raise InvariantViolation(f"the run has left slices behind: {[*left]}")
+        folders = {key.partition("/")[0] for key in world.stored.checkpoints.directory.list("")}
+        if len(left := sorted(folders - {"log"})) > KEPT and not froze:
+            raise InvariantViolation(f"the run has left old checkpoints behind: {left}")
         for member in (*cluster.members, cluster.host):
             await member.leave()

@@ -19,9 +19,10 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.identity import PeerId
+from paramserver.checkpoint.log import MIN_KEPT
+from paramserver.checkpoint.manifest import decode_manifest, slice_file_name
+from paramserver.checkpoint.slices.files import decode
 from paramserver.checkpoint.storage.directory import Content, Directory
-from paramserver.checkpoint.tables.checkpointer import KEPT_CHECKPOINTS
-from paramserver.checkpoint.tables.files import decode_manifest, decode_slice
 from paramserver.client.connect import Client
 from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
@@ -50,7 +51,7 @@ ROWS_PER_SLICE, ADAGRAD_RATE = 16, 16.0
 SMALL_PARTS = (
     ("paramserver.shard.rows.scan.CHUNK_BYTES", 64),
     ("paramserver.shard.rows.scan.MAX_INLINE_SORT", 0),
-    ("paramserver.checkpoint.tables.transfer.PART_BYTES", 128),
+    ("paramserver.checkpoint.slices.files.FILE_BYTES", 128),
 )
 """Limits under which a slice's few rows are stored in several files, while pushes go on."""
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
@@ -253,11 +254,11 @@ class _Clients:
         updates = sorted({file.updates for file in manifest.slices})
         if self._mode == "bsp" and len(updates) > 1:
             violations.append(f"{key} mixes steps {updates}")
-        folder = f"{key.partition('/log/')[0]}/slices/{manifest.checkpoint}"
+        folder = f"{key.partition('/log/')[0]}/{manifest.folder}"
         for index, file in enumerate(manifest.slices):
-            stored = self._world.storage.files.get(f"{folder}/{index:04d}.safetensors")
+            stored = self._world.storage.files.get(f"{folder}/{slice_file_name(index, 0)}")
             if stored is not None and not self._sparse and (count := file.updates):
-                tensors, weight = decode_slice(stored, file).tensors, self._weights[count]
+                tensors, weight = decode(stored), self._weights[count]
                 found = tensors["weights"][0], abs(tensors["state.0"][0])
                 if not np.allclose(found, (weight, weight - self._weights[count - 1]), 0, 0.001):
                     violations.append(f"{key} has weight and momentum {found} at update {count}")
@@ -370,7 +371,7 @@ class _Clients:
         await table.checkpoint()
         files = self._world.storage.files
         manifests = [key for key, content in files.items() if key.endswith(".json") and content]
-        if len(manifests) > KEPT_CHECKPOINTS:
+        if len(manifests) > MIN_KEPT:
             raise InvariantViolation(f"old checkpoints were not deleted: {manifests}")
         await self._world.client.drop_table(TABLE)
 

@@ -55,8 +55,7 @@ SMALL_LIMITS = {
     "paramserver.shard.rows.partition.MAX_BACKLOG_BYTES": (0, 1000),
     "paramserver.client.rows.MAX_PULL_BYTES": (1000,),
     "paramserver.client.rows.MAX_REQUEST_BYTES": (200,),
-    "paramserver.checkpoint.runs.row_transfer.CHUNK_BYTES": (500,),
-    "paramserver.checkpoint.tables.transfer.PART_BYTES": (500,),
+    "paramserver.checkpoint.slices.files.FILE_BYTES": (500,),
     "paramserver.client.steps.MAX_SUMS_BYTES": (1,),
 }
 """Values for limits that only large tables would reach: beyond them, rows travel in pieces."""

@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from paramserver.base.wording import suppress_echo
 from paramserver.scheduler.run_document import RunDocument
@@ -108,10 +109,12 @@ def simulate(
     loop, trace = SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
+    names = random.Random(seed)  # for the IDs of drivers, which are part of their files' names
     failure, ledger, events = None, None, Counter[str]()
     with (
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
         suppress_echo(),
+        mock.patch("secrets.token_hex", lambda size: names.randbytes(size).hex()),
         _capture_logs(loop, trace),
         small_limits(() if isinstance(scenario, DetachedScenario) else scenario.limits),
         virtual_wall_clock(loop) if storage else nullcontext(),
@@ -223,7 +226,8 @@ async def _run_scenario(
         else:
             member.start()
     fabric.lossy = scenario.lossy
-    driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval)
+    checkpoints = cluster.storage and cluster.storage.sub("run/checkpoints")
+    driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval, checkpoints)
     stops = scenario.stops_after or any(fault.kind == TERMINATE for fault in scenario.faults)
     training = loop.create_task(
         driver.run_to_the_end(scenario.stops_after) if stops else driver.run(),

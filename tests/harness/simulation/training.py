@@ -11,9 +11,11 @@ from safetensors.numpy import load_file, save_file
 
 from nodes.builtin.solvers.distributed.objective import RunObjective
 from paramserver.base.arrays import Floats
+from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint, open_log
+from paramserver.checkpoint.storage.directory import Directory
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
 from paramserver.config.spec.run import RunSpec
@@ -117,14 +119,24 @@ class RunOutcome:
 
 
 class SimulatedRun:
-    """Trains ``spec`` through ``peer``, with a checkpoint in ``output`` every ``interval`` seconds.
+    """Trains ``spec`` through ``peer`` into ``output``, with a checkpoint every ``interval`` seconds.
+
+    The checkpoints go to the directory ``checkpoints``, and by default into ``output``.
 
     Attributes:
         state: The latest state that the driver has received.
         events: The journal's events that it has received, by attempt and sequence number.
     """
 
-    def __init__(self, peer: PeerContext, spec: RunSpec, output: Path, interval: float) -> None:
+    def __init__(
+        self,
+        peer: PeerContext,
+        spec: RunSpec,
+        output: Path,
+        interval: float,
+        checkpoints: Directory | None = None,
+    ) -> None:
+        self._log = CheckpointLog(checkpoints) if checkpoints else open_log(output)
         self._peer, self._spec, self._output = peer, spec, output
         self._plan = Plan(ArithmeticTask(spec, output), spec.name, interval, keep_checkpoints=2)
         self._driver: Driver | None = None
@@ -156,8 +168,8 @@ class SimulatedRun:
         return await self.run() if outcome.state["status"] == "stopped" else outcome
 
     async def run(self) -> RunOutcome:
-        """Drive the run to its end, resuming from a checkpoint if ``output`` already has one."""
-        plan, given = replace(self._plan, log=RunLog(open_log(self._output))), self._spec
+        """Drive the run to its end, resuming from a checkpoint if it has one."""
+        plan, given = replace(self._plan, log=RunLog(self._log)), self._spec
         plan = replace(plan, resume=plan.latest_resume())
         spec = plan.spec(
             workers=given.workers,
