@@ -115,7 +115,7 @@ class Cluster(Children):
         """
         batch_size = scenario.units * UNIT_EXAMPLES
         task = task or EmulatedTask(batch_size, scenario.microbatches, scenario.weights)
-        plan = Plan(task, new_run_name("emulated"), ONE_DAY, keep_checkpoints=1)
+        plan = Plan(task, new_run_name("emulated"), ONE_DAY, keep_checkpoints=2)
         count = len(scenario.speeds)
         spec = plan.spec(workers=count, min_workers=count, min_shards=SHARDS)
         training = Training(self.workers)

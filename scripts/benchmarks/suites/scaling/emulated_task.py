@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import save_file
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
-from paramserver.checkpoint.runs.files import Checkpoint
+from paramserver.checkpoint.runs.saved import Checkpoint
 from paramserver.config.sections import PeerConfig
 from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
@@ -86,10 +86,6 @@ class EmulatedTask:
         temporary = path.with_suffix(".tmp")
         save_file({"weights": weights}, temporary, dict(metadata) or None)
         temporary.replace(path)
-
-    def load(self, path: Path) -> Floats:
-        """Read the weights."""
-        return load_file(path)["weights"]
 
     def has_diverged(self, weights: Floats) -> bool:
         """Return False."""
