@@ -179,7 +179,9 @@ def load_latest(location: Path) -> Checkpoint:
     positions = checkpoints.listing().checkpoints
     if is_named := bool(_FOLDER.fullmatch(location.name)):
         positions = [one for one in positions if one == parse_position(location.name)[0]]
-    if (checkpoint := newest_valid(checkpoints, positions)) is None:
+    checkpoint = newest_valid(checkpoints, positions)
+    # A writer that failed leaves a folder with the same position as the next checkpoint.
+    if checkpoint is None or (is_named and checkpoint.manifest.folder != location.name):
         raise BadCheckpoint(
             f"{location} contains no checkpoint: pass the directory of a run with checkpoints (see "
             f"checkpoint.every), or one of the folders in its {CHECKPOINTS_DIR}/"
