@@ -13,6 +13,7 @@ RUNS = {
     "checkpoint": Command("nodes.cli.runs.control:checkpoint", "Save a checkpoint now."),
     "set": Command("nodes.cli.runs.control:set_value", "Change a setting of a run in progress."),
     "stop": Command("nodes.cli.runs.control:stop", "Stop a run, and save its model."),
+    "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),
     "download": Command("nodes.cli.runs.files:download", "Copy a detached run from its cluster."),
     "upload": Command("nodes.cli.runs.files:upload", "Copy a run to an object store."),
     "delete": Command("nodes.cli.runs.files:delete", "Delete a run from a cluster's storage."),

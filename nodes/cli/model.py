@@ -42,7 +42,7 @@ from paramserver.training import RUNS
 
 ModelArgument = Annotated[
     Path,
-    typer.Argument(metavar="MODEL", help="Run, checkpoint or .safetensors file: a path or URL."),
+    typer.Argument(metavar="MODEL", help="Run or .safetensors file: a path or URL."),
 ]
 Label = Annotated[
     str | None, typer.Option(help="Label column, by name or index. Default: as in the recipe.")
@@ -160,7 +160,7 @@ def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
 
 
 def load_run(model: Path) -> TrainedModel:
-    """Load a model from a run directory, a checkpoint directory or a model file.
+    """Load a model from a run directory or a model file.
 
     Raises:
         UserError: ``model`` names a recipe. The message suggests that recipe's latest run.

@@ -21,6 +21,7 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.settings import load_script_config
+    from nodes.frameworks.task import save_script_model
     from nodes.frameworks.worker.membership import find_membership
     from nodes.frameworks.worker.process import run_script
 else:

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
 from nodes.frameworks.description import Description, Slot
-from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.settings import ScriptConfig, stored_script_config
 from nodes.frameworks.step_counts import set_skipped_steps, skipped_steps
 from paramserver.base import Floats, aligned, content_hash, pluralize
 from paramserver.checkpoint import write_safetensors
@@ -41,6 +41,12 @@ def description_of(spec: RunSpec) -> Description:
         InvalidDocument: The specification has no description, or a malformed one.
     """
     return parse_strict(Description, spec.recipe.get("description"))
+
+
+def save_script_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> None:
+    """Write a checkpoint's dense weights as its run would, without running the script."""
+    task = ScriptTask(description_of(checkpoint.spec), stored_script_config(checkpoint))
+    task.save(path, weights, {})
 
 
 class ScriptTask:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         row_tensors,
     )
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
-    from paramserver.checkpoint.runs.export import ModelExport
+    from paramserver.checkpoint.runs.export import ModelExport, export_model
     from paramserver.checkpoint.runs.run_log import RunLog
     from paramserver.checkpoint.runs.saved import (
         BEST_FILE,

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.command import run_in_process
 from tests.harness.numpy_scripts import regression
 from tests.harness.numpy_scripts.runs import (
     assert_trained,
@@ -47,3 +48,5 @@ def test_killed_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) -> No
     assert running.stderr.count("saved the weights\n") == 1
     assert "in step" not in running.stderr
     assert "in step 399\n" in "".join(log.read_text() for log in home.glob("out/worker-*.log"))
+    exported = run_in_process("paramserver", "runs", "export", "out", cwd=home).stdout.strip()
+    assert (home / exported).read_bytes() == (home / "out/model.safetensors").read_bytes()

@@ -6,12 +6,15 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
+from nodes.builtin.data import Dataset
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import DATA_KEY
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
@@ -19,12 +22,8 @@ from nodes.builtin.recipe.loading import (
     with_absolute_paths,
 )
 from nodes.run import SAVED_DATA_FILES, load_resume, restore_settings, stored_settings
-from paramserver.checkpoint import (
-    MODEL_INFO_FILE,
-    Checkpoint,
-    ObjectUrl,
-    parse_location,
-)
+from paramserver.base import Floats, content_hash
+from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, ObjectUrl, parse_location
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training import Plan
 
@@ -74,6 +73,24 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
     dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
     return replace(plan, task=task, resume=resume, model_info=task.model_info)
+
+
+def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> None:
+    """Write a checkpoint's dense weights as its run would, without the run's data.
+
+    Raises:
+        BadCheckpoint: The checkpoint is corrupt, or has no recipe.
+    """
+    from nodes.builtin.solvers.distributed.state import SolverState  # only solvers need it
+
+    recipe, info = stored_recipe(checkpoint), checkpoint.read(MODEL_INFO_FILE)
+    # Building and saving a model needs the dataset's manifest, but none of its blocks.
+    task = RecipeTask(recipe, Dataset.open(content_hash(info), lambda _: info))
+    if len(weights) != task.model.size:
+        raise BadCheckpoint(f"checkpoint {checkpoint.directory} does not match its recipe's model")
+    if (state := SolverState.read(checkpoint)) is not None:
+        weights = state.best_weights(weights)
+    task.save(path, weights, {DATA_KEY: checkpoint.spec.data_fingerprint})
 
 
 def _schema(checkpoint: Checkpoint) -> Schema:

@@ -186,11 +186,18 @@ def _in_run_directory(data: Path | None, model: Path) -> bool:
 
 
 def _data_paths(model: Path) -> dict[str, object]:
-    """Return the data paths of a model's run, from the result file next to the model."""
+    """Return the data paths of a model's run, from the result or the checkpoints next to the model."""
+    from paramserver.checkpoint import newest_manifest  # slow to import
+
     corrupt = ValueError, RecursionError, LookupError, TypeError, AttributeError
     with contextlib.suppress(UserError, OSError, *corrupt):
-        with _open_beside(model, RESULT_FILE) as file:
-            data = json.loads(file.read(MAX_DOCUMENT_BYTES))["settings"]["data"]
+        try:
+            with _open_beside(model, RESULT_FILE) as file:
+                recipe = json.loads(file.read(MAX_DOCUMENT_BYTES))["settings"]
+        except (UserError, OSError):  # the run has not ended
+            manifest = newest_manifest(model.parent)
+            recipe = manifest.run.spec.recipe if manifest and manifest.run else {}
+        data = recipe["data"]
         paths = {key: data[key] for key in PATH_KEYS if data.get(key) is not None}
         return {key: _uploaded_data(model, path) or path for key, path in paths.items()}
     return {}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import shlex
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
@@ -33,7 +35,7 @@ from paramserver.checkpoint import (
     write_safetensors,
 )
 from paramserver.config import expand_path, format_first_error
-from paramserver.errors import BadCheckpoint, UserError
+from paramserver.errors import BadCheckpoint, NotReady, UserError
 
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
 """The inputs that `TrainedModel.predict` accepts."""
@@ -48,8 +50,8 @@ def load(path: str | Path) -> TrainedModel:
     The rows of sparse layers are memory-mapped, so a model may be larger than the machine's memory.
 
     Args:
-        path: A run directory, a checkpoint directory or a `.safetensors` model file, or the URL of
-            one in an object store.
+        path: A run directory or a `.safetensors` model file, or the URL of one in an object store.
+            ``paramserver runs export`` writes the model file of a checkpoint.
 
     Returns:
         The model, including the preprocessing fitted in training.
@@ -69,13 +71,19 @@ def load(path: str | Path) -> TrainedModel:
     except ValueError as error:
         raise ModelError(str(error)) from None
     if isinstance(file, ObjectUrl):
-        return _download(file if file.key.endswith(".safetensors") else file / MODEL_FILE)
+        try:
+            return _download(file if file.key.endswith(".safetensors") else file / MODEL_FILE)
+        except ModelError as error:
+            if str(error).endswith("no such object"):
+                _suggest_export(file)
+            raise
     if file.is_dir():
         if not (file / MODEL_FILE).is_file():
+            _suggest_export(file)
             other = min(file.glob("*.safetensors"), default=None)  # a search has only its best
             raise ModelError(
-                f"{file}: contains no {MODEL_FILE}: pass the directory of a finished run or a "
-                "checkpoint, or a .safetensors file" + (f", such as {other}" if other else "")
+                f"{file}: contains no {MODEL_FILE}: pass the directory of a finished run, or a "
+                ".safetensors file" + (f", such as {other}" if other else "")
             )
         file = file / MODEL_FILE
     elif file.suffix and infer_source(file) is not None and file.is_file():
@@ -83,6 +91,18 @@ def load(path: str | Path) -> TrainedModel:
             f"{file}: this is a data file, not a model: pass a run directory or a .safetensors file"
         )
     return _read(file, file)
+
+
+def _suggest_export(location: Path) -> None:
+    """Raise `ModelError` if ``location``, which has no model file, has checkpoints or is one."""
+    from paramserver.checkpoint import has_checkpoints, run_location  # slow to import
+
+    with contextlib.suppress(NotReady):
+        if has_checkpoints(run_location(location)):
+            raise ModelError(
+                f"{location}: contains no {MODEL_FILE}: write the model of a checkpoint with "
+                f"`paramserver runs export {shlex.quote(str(location))}`, and pass that file"
+            )
 
 
 def _read(file: Path, shown: Path) -> TrainedModel:

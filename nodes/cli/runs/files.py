@@ -1,4 +1,4 @@
-"""The commands for a run's files: ``runs attach``, ``logs``, ``download``, ``upload``, ``delete``."""
+"""The subcommands of ``paramserver runs`` that follow, copy, export and delete a run's files."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from nodes.builtin import Recipe, belongs_to, check_directory, download_run, rea
 from nodes.cli import options
 from nodes.cli.runs.selection import RUN_HELP, Run, call, find, parse_run, resolve_run, stored_row
 from nodes.cli.train import Foreground, foreground
-from nodes.run import CheckpointConfig, upload_run
-from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity
+from nodes.run import CheckpointConfig, parse_path, upload_run
+from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity, run_loop
+from paramserver.checkpoint import ObjectUrl, export_model, load_latest
 from paramserver.cli import ClusterOptions, ClusterTarget, Json, confirm_deletion, print_result
 from paramserver.config import PeerConfig, RunSpec, parse_strict
 from paramserver.errors import UserError, error_class
@@ -129,6 +130,40 @@ def upload(
     directory = Path(run) if Path(run).is_dir() else parse_run(run)[1]
     uploaded = upload_run(directory, url, CheckpointConfig().upload_timeout)
     print_result({"url": str(uploaded)}, [f"uploaded to {uploaded}"], json_=json_)
+
+
+def export(
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="A run or a checkpoint: a path or URL.")
+    ],
+    output: Annotated[
+        Path | None, typer.Option("--output", help="The file. Default: RUN/step-N.safetensors.")
+    ] = None,
+    json_: Json = False,
+) -> None:
+    """Write the model file of a run's newest checkpoint, or of a given one, and print its path.
+
+    The run may be in progress, or may have been killed. Neither a cluster nor the training data is
+    needed. For a run in an object store, the file goes to the current directory by default.
+
+    Examples:
+        paramserver runs export runs/NAME --output latest.safetensors
+    """
+    from nodes.builtin import save_recipe_model
+    from nodes.frameworks import save_script_model
+
+    checkpoint = load_latest(
+        parse_path(run) if "/" in run or Path(run).is_dir() else parse_run(run)[1]
+    )
+    # The default is never the run's own model file, which stands for a run that has ended.
+    home = Path() if isinstance(checkpoint.home, ObjectUrl) else checkpoint.home
+    path = parse_path(output or home / f"step-{checkpoint.step}.safetensors")
+    if isinstance(path, ObjectUrl) or path.is_dir() or not path.parent.is_dir():
+        raise UserError(f"--output: {path} is not a file in an existing local directory")
+    save = save_script_model if checkpoint.spec.runs_script else save_recipe_model
+    run_loop(export_model(checkpoint, path, save))
+    source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step}
+    print_result({"model_file": str(path), **source}, [str(path)], json_=json_)
 
 
 def delete(

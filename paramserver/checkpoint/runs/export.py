@@ -17,7 +17,8 @@ from paramserver.base import Floats
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.rows import add_rows, dense_part
-from paramserver.checkpoint.slices.files import SliceFiles, decode
+from paramserver.checkpoint.runs.saved import Checkpoint
+from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, decode
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.config import KEY_BYTES, RowBlock, TableSpec
 from paramserver.errors import BadCheckpoint, StorageFailed
@@ -143,6 +144,27 @@ class ModelExport:
             raise StorageFailed(
                 f"cannot write a model in {self._scratch}: {error.strerror}"
             ) from error
+
+
+async def export_model(
+    checkpoint: Checkpoint, path: Path, save: Callable[[Checkpoint, Path, Floats], None]
+) -> None:
+    """Write the model file of a checkpoint, without a cluster. This blocks the event loop.
+
+    Args:
+        checkpoint: The checkpoint.
+        path: The model file, which is replaced atomically.
+        save: Writes the dense weights, float32 [size], as the run's task does.
+
+    Raises:
+        BadCheckpoint: The checkpoint is damaged.
+        NotReady: The checkpoint cannot be read, or the file cannot be written.
+    """
+    manifest, calls = checkpoint.manifest, StorageCalls(None, checkpoint.spec.recovery_timeout)
+    with contextlib.closing(calls), ModelExport(manifest.spec, path.parent, calls) as export:
+        files = FolderFiles(calls, checkpoint.log, manifest.folder)
+        await export.read_from(files, manifest.slices, rows=True)
+        export.save(path, lambda dense: save(checkpoint, dense, export.weights()))
 
 
 @dataclass(frozen=True, slots=True)

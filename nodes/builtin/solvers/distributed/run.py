@@ -18,7 +18,7 @@ from nodes.builtin.solvers.distributed.objective import (
     RunObjective,
     Stopped,
 )
-from nodes.builtin.solvers.distributed.state import SolverState
+from nodes.builtin.solvers.distributed.state import FIRST_POINT, SolverState
 from nodes.builtin.solvers.lbfgs import Lbfgs
 from nodes.builtin.solvers.line_gradient_descent import LineGradientDescent
 from nodes.builtin.solvers.method import Method
@@ -37,10 +37,6 @@ UNPENALIZED_SUFFIX = "bias"
 def pass_budget(spec: RunSpec) -> int:
     """Return the number of objective evaluations that a run's epochs allow."""
     return spec.epochs * -(-spec.examples // spec.batch_size)
-
-
-FIRST_POINT = "first"
-"""The name of the vector from which the solver starts on its first minibatch."""
 
 
 class RecipeSolver:

@@ -16,6 +16,8 @@ from paramserver.errors import BadCheckpoint
 from paramserver.training import SolverOutcome
 
 FILE = "solver.safetensors"
+FIRST_POINT = "first"
+"""The name of the vector from which the solver starts on its first minibatch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,12 @@ class SolverState:
     vectors: Mapping[str, Floats]
     passes: int
     found: SolverOutcome
+
+    def best_weights(self, table: Floats) -> Floats:
+        """Return the best point so far. The ``table`` may have a trial point of a line search."""
+        return self.vectors.get(
+            self.values["point"]["position"] if self.values else FIRST_POINT, table
+        )
 
     def write(self, folder: Path) -> None:
         """Write the state into a checkpoint directory."""
