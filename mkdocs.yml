@@ -64,7 +64,7 @@ nav:
       - concepts/failures.md
       - concepts/replication.md
       - concepts/sparse-tables.md
-      - concepts/durability.md
+      - concepts/checkpoints.md
       - concepts/data-delivery.md
       - concepts/performance.md
       - concepts/code-walkthrough.md

@@ -3,7 +3,7 @@
 This package does not decide when a run is checkpointed (`paramserver.training.driver.saver`), and does
 not keep old versions of slices in memory (`paramserver.shard`).
 
-`docs/concepts/durability.md` describes the design, which is the same for tables and for runs.
+`docs/concepts/checkpoints.md` describes the design, which is the same for tables and for runs.
 
 - `log` commits checkpoints, fences earlier writers and deletes old checkpoints. Start reading there.
 - `manifest` describes one checkpoint, and `messages` defines the requests to the shards.

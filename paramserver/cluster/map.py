@@ -144,7 +144,7 @@ class Block(NamedTuple):
 
 
 class TableStorage(FrozenModel):
-    """Where a durable table is checkpointed; see `paramserver.checkpoint.tables.log`.
+    """Where a durable table is checkpointed; see `paramserver.checkpoint.log`.
 
     Attributes:
         identity: The ID of the storage. A shard with another neither writes nor loads the table.

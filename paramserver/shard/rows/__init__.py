@@ -12,5 +12,4 @@ sparse table, or its admission counters. A *partition* holds all stores of one s
     optimizers        the arithmetic of the sparse optimizers
     requests          validates the rows in pulls and pushes, and answers pulls
     scan              reads pinned rows in key order
-    messages          the messages with which a driver reads and restores all rows
 """

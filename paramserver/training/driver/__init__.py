@@ -7,6 +7,5 @@ and `paramserver.training.worker`.
 - `plan` describes what to train and where to start, and `restarts` begins new attempts.
 - `ownership` decides which driver owns a run, and fences earlier drivers.
 - `saver` decides when and how to write checkpoints and models.
-- `stored_checkpoints` has the shards write their slices to ``cluster.storage``.
 - `best_model` and `directory` manage the files in the run's directory.
 """

@@ -43,7 +43,7 @@ class SolverState:
         )
 
     def write(self, folder: Path) -> None:
-        """Write the state into a checkpoint directory."""
+        """Write the state into the folder that collects a checkpoint's opaque files."""
         known = {
             "solver": json.dumps(self.values),
             "passes": str(self.passes),
