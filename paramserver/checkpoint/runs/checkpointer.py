@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -67,6 +69,7 @@ class Checkpointer:
 
     Attributes:
         snapshots: Pins the run's slices.
+        relays_next: True if the shards have failed to write a checkpoint, so the next try is relayed.
     """
 
     def __init__(
@@ -77,7 +80,7 @@ class Checkpointer:
         self._calls = StorageCalls(None, spec.recovery_timeout)
         self._slots = asyncio.Semaphore(THREADS)  # limits the files in this process's memory
         self._tries = itertools.count(1)
-        self._relay_next = False
+        self.relays_next = False
 
     def close(self) -> None:
         """Let the threads exit."""
@@ -125,8 +128,8 @@ class Checkpointer:
                 files = await opaque_files(state)
                 folders.append(folder_name(position, *version, f"{log.owner}{next(self._tries):x}"))
                 await self._collect(log, keep)  # frees the room that a crashed driver's files take
-                path = None if self._relay_next else _path_of(checkpoints.directory)
-                self._relay_next = path is not None  # in case the shards' storage fails
+                path = None if self.relays_next else _path_of(checkpoints.directory)
+                self.relays_next = path is not None  # in case the shards' storage fails
                 write = FolderFiles(self._calls, checkpoints, folders[0]).write
                 slices = await self._write(snapshot, folders[0], path, write)
             manifest = Manifest(
@@ -147,11 +150,12 @@ class Checkpointer:
         except ParamserverError as error:
             with contextlib.suppress(ParamserverError):
                 await run(checkpoints.abandon, folders)
-            if isinstance(error, StorageFailed):
+            # An outage is no reason to delete checkpoints. Only the text of a shard's error arrives.
+            if any(os.strerror(full) in str(error) for full in (errno.ENOSPC, errno.EDQUOT)):
                 await self._collect(log, MIN_KEPT)
             raise
         await run(log.commit, position, manifest)
-        self._relay_next = False
+        self.relays_next = False
         await self._collect(log, keep)
         return checkpoint
 

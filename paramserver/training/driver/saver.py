@@ -167,7 +167,8 @@ class RunSaver:
                 raise
             except ParamserverError as error:
                 was_interrupted = isinstance(error, _TRANSIENT) and self._transfers > transfers
-                if tries == MAX_TRIES or not was_interrupted or isinstance(error, StorageFailed):
+                is_futile = isinstance(error, StorageFailed) and not self._checkpointer.relays_next
+                if tries == MAX_TRIES or not was_interrupted or is_futile:
                     log.warning("checkpoint skipped: %s", error)
                     return None, str(error)
             await self._peer.maps.wait_for_newer(revision, self._spec.timeout)
@@ -345,8 +346,10 @@ class RunSaver:
     ) -> None:
         """Write the run's model, from ``checkpoint`` if that can be read, and else from the shards."""
         if checkpoint is not None:
-            with contextlib.suppress(BadCheckpoint, StorageFailed):
+            try:
                 return await self._export(result, checkpoint, final=True)
+            except (BadCheckpoint, StorageFailed) as error:
+                log.warning("%s: exporting the model from the shards instead", error)
         await self._retry(partial(self._export, result, None, final=True), timeout)
         return None
 

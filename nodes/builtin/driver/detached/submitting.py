@@ -16,7 +16,14 @@ from nodes.run import RECIPE_FILE, Progress, join_options, peer_config
 from paramserver.base import echo
 from paramserver.checkpoint import ObjectUrl, encode_manifest, is_ahead
 from paramserver.config import read_secret
-from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
+from paramserver.errors import (
+    BadCheckpoint,
+    LockLost,
+    NotReady,
+    ParamserverError,
+    TryAgain,
+    UserError,
+)
 from paramserver.peer import Peer
 from paramserver.training import (
     CHECKPOINT_PREFIX,
@@ -81,7 +88,7 @@ async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]
     if plan.pause_timeout is not None and await runs.hosts():
         try:
             state = await _submit(runs, plan, peer.me)
-        except (NotReady, TryAgain) as error:
+        except (NotReady, TryAgain, BadCheckpoint) as error:  # this driver can still fall back
             echo(f"the run will pause, not go on, if this process vanishes: {error}")
     try:
         yield

@@ -1,0 +1,80 @@
+"""What a run's driver does when a checkpoint cannot be written, or cannot be read back."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from nodes.builtin.driver.detached import submitting
+from paramserver.checkpoint import MIN_KEPT, CheckpointLog, StorageCalls
+from paramserver.checkpoint.messages import StoragePath
+from paramserver.checkpoint.runs import checkpointer
+from paramserver.checkpoint.slices.files import FolderFiles
+from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.training.driver.saver import RunSaver
+from tests.harness.cluster import recipe_of, train
+
+
+async def checkpoint_once(output: Path) -> tuple[Path | None, str | None]:
+    """Train briefly, and return the outcome of a periodic checkpoint in place of the last one."""
+    outcomes = []
+
+    async def checkpoint(saver: RunSaver, *_: object) -> None:
+        outcomes.append(await saver.checkpoint())
+
+    with mock.patch.object(RunSaver, "save_final", checkpoint):
+        await train(recipe_of(train__epochs=1, checkpoint__keep=5), output, both=1)
+    return outcomes[0]
+
+
+@pytest.mark.parametrize(("code", "kept"), [(errno.ENOSPC, MIN_KEPT), (errno.EIO, 5)])
+async def test_only_a_full_disk_lowers_the_number_of_checkpoints(
+    tmp_path: Path, code: int, kept: int
+) -> None:
+    failure = StorageFailed(f"cannot write: {os.strerror(code)}")
+    with (
+        mock.patch.object(FolderFiles, "write", side_effect=failure),
+        mock.patch.object(CheckpointLog, "collect") as collect,
+    ):
+        assert await checkpoint_once(tmp_path) == (None, str(failure))
+    assert min(call.args[0] for call in collect.call_args_list) == kept
+
+
+async def test_checkpoint_is_relayed_at_once_if_a_shard_has_lost_its_mount(tmp_path: Path) -> None:
+    def unmounted(_: StorageCalls, path: StoragePath | None) -> CheckpointLog | None:
+        directory = mock.Mock(**{"write.side_effect": StorageFailed("not mounted")})
+        return CheckpointLog(directory) if path is not None else None
+
+    with (
+        mock.patch.object(checkpointer, "_path_of", return_value=StoragePath("0a", "run")),
+        mock.patch.object(StorageCalls, "run_log", unmounted),
+    ):
+        directory, error = await checkpoint_once(tmp_path)
+    assert (directory is not None, error) == (True, None)
+
+
+async def test_damage_to_the_last_checkpoint_is_reported_and_spares_the_model(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with mock.patch.object(FolderFiles, "read", side_effect=BadCheckpoint("a slice is damaged")):
+        result, weights = await train(recipe_of(train__epochs=1), tmp_path, both=1)
+    assert (result.status, weights.size > 0) == ("done", True)
+    assert "a slice is damaged" in caplog.text
+
+
+async def test_damaged_checkpoint_does_not_end_a_run_that_the_cluster_stands_by_for(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    plan: Any = SimpleNamespace(task=SimpleNamespace(recipe=recipe_of()), pause_timeout=900.0)
+    with (
+        mock.patch.object(submitting, "StoredRuns", return_value=mock.AsyncMock()),
+        mock.patch.object(submitting, "_submit", side_effect=BadCheckpoint("a slice is missing")),
+    ):
+        async with submitting.standing_by(mock.Mock(), plan):
+            assert "a slice is missing" in capsys.readouterr().err
