@@ -12,7 +12,8 @@ from paramserver.training.detached.client import StoredRuns
 from paramserver.training.detached.host import MAX_FAILURES
 from paramserver.training.detached.stored import Claim, RunState, open_runs, part_of
 from tests.harness.simulation.cluster import Member
-from tests.harness.simulation.detached import DetachedCluster, DetachedScenario
+from tests.harness.simulation.detached import RUN_TIMEOUT, DetachedCluster, DetachedScenario
+from tests.harness.simulation.durability import virtual_wall_clock
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.trace import Trace
@@ -30,6 +31,49 @@ def test_a_run_survives_its_drivers(seeds: range) -> None:
         for result in results
         if result.failure is not None
     )
+
+
+@pytest.mark.parametrize(("timeout", "session_timeout"), [(10.0, 4.0), (50.0, 20.0)])
+def test_a_run_goes_on_soon_after_all_peers_restart_under_new_names(
+    tmp_path: Path, timeout: float, session_timeout: float
+) -> None:
+    """Peers without ``--name`` get new names, so nothing proves that the old replicas are gone."""
+    limits = {"timeout": timeout, "recovery_timeout": 300.0, "epochs": 100}
+    spec, loop = DetachedScenario.generate(0).spec.model_copy(update=limits), SimulatedLoop(0)
+
+    async def scenario() -> None:
+        world = DetachedCluster(spec, loop, Trace(), tmp_path)
+        cluster = world.cluster
+        config = cluster.config.cluster.model_copy(update={"session_timeout": session_timeout})
+        cluster.config = cluster.config.model_copy(update={"cluster": config})
+
+        async def next_checkpoint(last: str | None) -> str:
+            while (state := world.stored.state()) is None or state.checkpoint in (None, last):
+                await asyncio.sleep(0.1)
+            return str(state.checkpoint)
+
+        cluster.host.start()
+        peer = await cluster.host.running()
+        for member in cluster.members:
+            member.start()
+        submit = StoredRuns(peer.coordinator, peer.pool, config).submit(spec.name, {}, {})
+        await loop.create_task(submit, context=cluster.host.process.context.copy())
+        async with asyncio.timeout(RUN_TIMEOUT):
+            saved = await next_checkpoint(None)
+        for member in cluster.members:
+            member.crash(silently=True)
+            member.name += "-again"
+        for member in cluster.members:
+            member.start()
+        async with asyncio.timeout(session_timeout + 10.0):
+            await next_checkpoint(saved)
+
+    try:
+        with virtual_wall_clock(loop):
+            loop.run_until_complete(scenario())
+    finally:
+        unwind(loop)
+        loop.close()
 
 
 def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:

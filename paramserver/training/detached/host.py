@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 
-from paramserver.base import POLL_INTERVAL, Notifier
+from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Notifier
 from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import LockLost, NotReady, ParamserverError, TryAgain, UserError
 from paramserver.rpc import Request, Response, collect_handlers, handles
@@ -136,9 +136,12 @@ class DriverHost:
         if not mine and is_member(coordinator, claim.owner):
             return None
         since = self._ownerless[run.name, tenure] = ownerless.get((run.name, tenure), now)
-        # An owner whose session has expired may be about to register again.
+        # An owner whose session has expired may be about to register again. A shard needs no longer
+        # for that with a longer session timeout, which would only delay a restarted cluster twice.
         cluster = peer.config.cluster
         grace = cluster.timeout if claim.attached else cluster.session_timeout
+        if claim.owner is not None and not claim.attached:
+            grace = min(grace, REJOIN_GRACE)
         # A tenure without an owner and a state: a shard is releasing or deleting the run right now.
         if not mine and (claim.owner is not None or state.tenure < tenure) and now - since < grace:
             return None

@@ -91,6 +91,12 @@ async def can_adopt(
     driver. That is the case if it uses a solver, whose state was in that driver, or if it was still
     being restored. It is also the case if ``best_file`` has another best model than the scheduler knows
     of, or if that file is missing although the result ``needs_best``.
+
+    Nor does the driver wait for replicas that have all left the cluster. The leader keeps their attempt
+    for ``recovery_timeout`` seconds, because it cannot tell whether they are cut off or have restarted
+    under new names. But the driver is gone too, which suggests that the whole cluster has restarted,
+    and a new attempt repeats only the steps since the last checkpoint. The exception is a run whose
+    checkpoints have stayed on its submitter's machine, because it would repeat all its steps.
     """
     same = (previous.recipe, previous.data_fingerprint) == (spec.recipe, spec.data_fingerprint)
     # `spec` is one attempt ahead of the checkpoint that it would resume from.
@@ -98,9 +104,12 @@ async def can_adopt(
     if previous.tenure >= spec.tenure or not same or not current or previous.uses_solver:
         return False
     await peer.maps.wait_for_newer(0, spec.timeout)
+    can_restart = previous.tenure > 0 or spec.attempt > 1
     now = asyncio.get_running_loop().time
     deadline = now() + spec.recovery_timeout
     while now() < deadline and peer.view.map.has_run(spec.name, previous.attempt):
+        if can_restart and _lacks_replicas(peer, spec.name):
+            return False
         try:
             directive = await peer.pool.request(
                 peer.runs.address(spec.name), AwaitDirective(spec.name, -1), timeout=spec.timeout
@@ -117,6 +126,14 @@ async def can_adopt(
             log.warning("the best model so far is only on the machine of the previous driver")
         return saved is None and not needs_best
     return False
+
+
+def _lacks_replicas(peer: PeerContext, run: str) -> bool:
+    """Return True if all replicas of one of a run's chains have left the cluster."""
+    return any(
+        not any(is_member(peer.coordinator, replica.id) for replica in chain.members)
+        for chain in peer.view.map.chains_of_run(run)
+    )
 
 
 async def discard(records: Records, document: Document, spec: RunSpec, reason: str) -> None:

@@ -154,7 +154,9 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
     hold, adam = Hold(tmp_path, gradients=30), "--set=train.optimizer=adam"
     slices = tmp_path / "storage/local/runs"
     with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
-        options = ("--detach",) if detached else ("--output", "mine")
+        # The new driver must not wait for shard-1, which never returns.
+        patient = f"--set=cluster.recovery_timeout={10 * PATIENCE}"
+        options = ("--detach", patient) if detached else ("--output", "mine")
         with cluster.start("user", "train", *RECIPE, adam, OFTEN, *options) as training:
             cluster.worker.wait_until(lambda: any(slices.glob("*")), PATIENCE)
             name = next(slices.iterdir()).name
@@ -176,7 +178,8 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
         assert alone.returncode == 2
         assert "has its weights in cluster.storage" in alone.stderr
     hold.release()
-    with standing(tmp_path, f"{zookeeper}/again", hold, shards=1) as cluster:
+    address = zookeeper if detached else f"{zookeeper}/again"
+    with standing(tmp_path, address, hold, shards=1) as cluster:
         command = ("runs", "attach", name) if detached else ("train", "--resume", "mine")
         result = json.loads(cluster.command("user", *command, "--json").stdout)
         assert attempt_and_step(Path(result["checkpoint"]))[0] > 1, "it started from scratch"
