@@ -36,7 +36,7 @@ if TYPE_CHECKING:
         read_result,
     )
     from nodes.builtin.driver.detached.successor import SuccessorSession
-    from nodes.builtin.driver.resume import recipe_of, without_operators_rate
+    from nodes.builtin.driver.resume import match_recipe, recipe_of, without_operators_rate
     from nodes.builtin.driver.session import TrainingSession
     from nodes.builtin.inference.evaluation import evaluate_model, open_forward
     from nodes.builtin.inference.generation import generate

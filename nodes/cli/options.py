@@ -80,7 +80,8 @@ class RunOptions(LaunchOptions):
         typer.Option(help="Output directory or URL (s3://…). Default: a new one in runs/."),
     ] = None
     resume: Annotated[
-        Path | None, typer.Option(help="Resume from this run or checkpoint: a directory or URL.")
+        Path | None,
+        typer.Option(help="A run or checkpoint to resume, or auto: start or resume in --output."),
     ] = None
     microbatches: Annotated[
         int | None, typer.Option(help="Microbatches per step; fix them for a bit-identical result.")

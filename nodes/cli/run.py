@@ -13,7 +13,7 @@ import typer
 
 from nodes.cli import options
 from nodes.cli.train import foreground
-from nodes.run import sanitize_name
+from nodes.run import AUTO, sanitize_name
 from paramserver.base import echo, escape_controls
 from paramserver.cli import Insecure, Lifeline, listener_flags, name_listen_in_errors
 from paramserver.monitor import ProgressMode
@@ -41,9 +41,10 @@ def run(
         paramserver run --peers 4 train.py --lr 0.01
         paramserver run --on slurm --peers 2:8 --gpus 1 train.py
         paramserver run --resume runs/NAME train.py --lr 0.01
+        paramserver run --output /shared/runs/first --resume auto train.py
         paramserver run --set mode=diloco --set train.compression=int8 train.py
     """
-    from nodes.frameworks import ScriptSession, load_script_config
+    from nodes.frameworks import ScriptSession, check_same_script, load_script_config
     from paramserver.training import new_run_name
 
     if parent is not None:
@@ -53,7 +54,8 @@ def run(
     with foreground(result, json_=given.json_, progress=given.progress) as command:
         flags = listener_flags(listen, None, insecure, None) | given.flags()
         target, checkpoint = command.open_run(given.output, given.resume)
-        config = load_script_config(given.set_ or (), flags, checkpoint)
+        auto = given.resume == AUTO
+        config = load_script_config(given.set_ or (), flags, None if auto else checkpoint)
         given.check_shards(config)
 
         def show(line: Line) -> None:
@@ -70,6 +72,10 @@ def run(
                 echo(line.text)
 
         session = ScriptSession(result, output=target, join=given.join, checkpoint=checkpoint)
+        if auto and checkpoint is not None:
+            check_same_script(checkpoint, config, script)
+            if command.report_finished(session, config):
+                return
         with name_listen_in_errors(listen):
             prepare = partial(session.prepare, config, script, show, parent)
             command.run(session, prepare, linger=config.status.linger)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import tempfile
 from collections.abc import Callable, Iterator
+from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,7 +21,7 @@ from nodes.builtin import (
     recipe_name,
 )
 from nodes.cli import options
-from nodes.run import check_no_counts
+from nodes.run import AUTO, check_no_counts, finished_result, resume_source
 from paramserver.base import echo, pluralize, run_loop, suppress_echo
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
@@ -28,7 +30,7 @@ from paramserver.training import BEST_FILE, Result, read_validation
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
-    from nodes.run import RemoteOutput, Session
+    from nodes.run import RemoteOutput, RunSettings, Session
     from paramserver.checkpoint import Checkpoint
 
 
@@ -64,10 +66,11 @@ def train(
         paramserver train mine.csv --label price
         paramserver train mine.toml --workers 3
         paramserver train --resume runs/NAME
+        paramserver train mine.toml --output /shared/runs/first --resume auto
         paramserver train mine.toml --join HOST:PORT --detach
         paramserver train mine.toml --set mode=diloco --set train.compression=int8
     """
-    from nodes.builtin import TrainingSession, recipe_of, without_operators_rate
+    from nodes.builtin import TrainingSession, match_recipe, recipe_of, without_operators_rate
     from paramserver.training import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
@@ -86,24 +89,37 @@ def train(
             **options.data_flags(data, label),
         }
         output, resume, sets = given.output, given.resume, given.set_ or ()
-        if (recipe is None) == (resume is None):
-            raise UserError("pass either a RECIPE or --resume with a run directory")
+        auto = resume == AUTO
+        if (recipe is None) == (resume is None or auto):
+            raise UserError(
+                "pass either a RECIPE or --resume with a run directory; --resume auto needs a RECIPE"
+            )
+        if detach and auto:
+            raise UserError("--detach has no --resume auto: the cluster itself resumes the run")
         if detach and output is not None:
             raise UserError("--detach has no --output: `paramserver runs download` copies the run")
         if detach:  # for a checkpoint that is downloaded; the run's own directory is the cluster's
             output = Path(command.stack.enter_context(tempfile.TemporaryDirectory()))
         target, checkpoint = command.open_run(output, resume)
-        if checkpoint is not None:
+        if checkpoint is not None and not auto:
             config = recipe_of(checkpoint, sets, flags)
             checkpoint = without_operators_rate(checkpoint)
             result.recipe = config.name
         else:
             config = load_recipe(str(recipe), sets=sets, flags=flags).config
+            checkpoint = checkpoint and match_recipe(checkpoint, config)
         given.check_shards(config)
         check_no_counts(flags, config, given.join)
         session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)
+        dataset = None
+        if auto and checkpoint is not None:
+            with interruptible():
+                dataset = session.load_same_data(config)
+            if command.report_finished(session, config):
+                return
         if not detach:
-            command.run(session, lambda: session.prepare(config), linger=config.status.linger)
+            prepare = partial(session.prepare, config, dataset=dataset)
+            command.run(session, prepare, linger=config.status.linger)
             return
         with interruptible():
             session.detach(config)
@@ -134,10 +150,19 @@ class Foreground:
         from nodes.run import open_run
 
         with interruptible():
+            resume = resume_source(output) if resume == AUTO else resume
             target, checkpoint = self.stack.enter_context(open_run(self._result, output, resume))
         if checkpoint is not None:
             self._result.run = checkpoint.spec.name
         return target, checkpoint
+
+    def report_finished(self, session: Session[Any], settings: RunSettings) -> bool:
+        """Return True if a resumed run has nothing left to do, and make its result the command's."""
+        if (saved := finished_result(session.directory, settings)) is not None:
+            echo(f"run {saved.run} has already finished")
+            for field in fields(saved):
+                setattr(self._result, field.name, getattr(saved, field.name))
+        return saved is not None
 
     def run(self, session: Session[Any], prepare: Callable[[], None], *, linger: float) -> None:
         """Call ``prepare``, and then train with ``session``, stopping gracefully on a signal.

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Literal, Self
 
 from pydantic import model_validator
 
-from nodes.run import RunSettings, restore_settings, stored_settings
+from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
+from paramserver.base import content_hash
 from paramserver.checkpoint import Checkpoint
 from paramserver.config import field_error, load
-from paramserver.errors import BadCheckpoint
+from paramserver.errors import BadCheckpoint, ConfigurationError
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 """The keys of ``cluster`` that can open a script's run to other machines.
@@ -70,6 +73,29 @@ def load_script_config(
             del stored["cluster"][key]
         loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags)
     return loaded.config.with_absolute_paths()
+
+
+def check_same_script(checkpoint: Checkpoint, config: ScriptConfig, script: Sequence[str]) -> None:
+    """Check that the settings, and the script's path and arguments, are those of the checkpoint's run.
+
+    Any argument might select other data or another model, so none may change. The errors are as in
+    `load_script_config`.
+    """
+    check_fixed_keys(stored_script_config(checkpoint).dump(), config)
+    if checkpoint.spec.recipe.get("script") != script_fingerprint(script):
+        raise ConfigurationError(
+            f"script: the run in --output has another script or other arguments than "
+            f"`{shlex.join(script)}`: choose another --output, or pass that run to --resume"
+        )
+
+
+def script_fingerprint(script: Sequence[str]) -> str:
+    """Return a hash of a script's path and arguments.
+
+    The arguments themselves are not stored, because they may hold a secret, and the run's specification
+    is kept in the coordinator.
+    """
+    return content_hash(os.fsencode(shlex.join(script)))[:16]
 
 
 def stored_script_config(checkpoint: Checkpoint) -> ScriptConfig:

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
 from nodes.frameworks.description import Description, Slot
-from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.settings import ScriptConfig, script_fingerprint
 from nodes.frameworks.step_counts import set_skipped_steps, skipped_steps
 from paramserver.base import Floats, aligned, content_hash, pluralize
 from paramserver.checkpoint import write_safetensors
@@ -54,6 +54,7 @@ class ScriptTask:
         description: The description that the first worker sent.
         settings: The run's settings.
         microbatches: Fixes the number of microbatches per step, in place of ``train.microbatches``.
+        command: The script's path and arguments, which ``--resume auto`` compares.
         standalone: True if the script has started the run itself. Its settings for the cluster and the
             status page are then not stored, because they would not suit ``paramserver run --resume``.
     """
@@ -64,9 +65,11 @@ class ScriptTask:
         settings: ScriptConfig,
         microbatches: int | None = None,
         *,
+        command: Sequence[str] = (),
         standalone: bool = False,
     ) -> None:
         self.description, self._settings = description, settings
+        self._fingerprint = script_fingerprint(command)
         self._microbatches = microbatches or settings.train.microbatches
         self._unstored = {"cluster", "status"} if standalone else None
 
@@ -126,7 +129,7 @@ class ScriptTask:
             data_fingerprint=content_hash(data.model_dump_json().encode())[:16],
             timeout=cluster.timeout,
             recovery_timeout=cluster.recovery_timeout,
-            recipe={"description": document, "settings": stored},
+            recipe={"description": document, "settings": stored, "script": self._fingerprint},
         )
 
     def explain_worker_limit(self, workers: int) -> str | None:

@@ -10,6 +10,7 @@ the run of a script. Start reading at `settings`, and then read `session`.
     launched        trains on peers that the run has started
     joined          trains on an existing cluster
     resume          restores the settings from a checkpoint, and checks what the user has changed
+    auto_resume     decides whether ``--resume auto`` starts a run, resumes it, or finds it finished
     options         converts between command-line options and settings
     remote_output   keeps a run's directory in an object store
     locations       the names of a run's input files, and the parsing of paths
@@ -24,6 +25,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from nodes.run.advice import check_rounds
+    from nodes.run.auto_resume import AUTO, finished_result, resume_source
     from nodes.run.joined import existing_cluster
     from nodes.run.launched import LaunchedPeers, new_cluster
     from nodes.run.locations import (
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
     from nodes.run.progress_bar import REDRAW_INTERVAL, Progress, show_transfer
     from nodes.run.remote_output import RemoteOutput, open_run, upload_run
     from nodes.run.resume import (
+        check_fixed_keys,
         describe_changes,
         flatten,
         load_resume,

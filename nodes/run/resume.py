@@ -98,14 +98,19 @@ def restore_settings(
     document = restorable_keys({**stored, "cluster": _without_defaults(stored["cluster"])}, flags)
     loaded = load(model, document=document, name=name, aliases=aliases, sets=sets, flags=flags)
     check_protected_keys(loaded, name)
+    check_fixed_keys(stored, loaded.config)
+    return loaded
+
+
+def check_fixed_keys(stored: Mapping[str, object], settings: RunSettings) -> None:
+    """Raise `ConfigurationError`, with one line per key, if ``settings`` change keys that are fixed."""
     faults = [
         f"{key}: cannot change when resuming (it is {before!r}): start a new run instead"
-        for key, before, _ in _changes(stored, loaded.config)
-        if not re.match(model.MUTABLE_KEYS, key)
+        for key, before, _ in changed_keys(stored, settings)
+        if not re.match(settings.MUTABLE_KEYS, key)
     ]
     if faults:
         raise ConfigurationError("\n".join(faults))
-    return loaded
 
 
 def restorable_keys(stored: Mapping[str, Any], flags: Mapping[str, object]) -> dict[str, Any]:
@@ -145,7 +150,7 @@ def load_resume(
     """Load the state to resume from, and record how ``settings`` differ from the ``stored`` ones."""
     overrides = tuple(
         f"{key}={new if isinstance(new, str) else json.dumps(new)}"
-        for key, _, new in _changes(stored.dump(), settings)
+        for key, _, new in changed_keys(stored.dump(), settings)
         if new is not None
     )
     return replace(Resume.load(checkpoint, task, output), overrides=overrides)
@@ -157,7 +162,7 @@ def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool)
     ``local`` is True if the resumed run starts its peers on this machine.
     """
     notes, manager = [], stored.launch.on
-    if found := _changes(stored.dump(), settings):
+    if found := changed_keys(stored.dump(), settings):
         changed = ", ".join(f"{key} = {now!r} (was {before!r})" for key, before, now in found)
         notes.append(f"changed in this attempt: {changed}")
     if local and manager != "local":
@@ -166,7 +171,7 @@ def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool)
     return notes
 
 
-def _changes(stored: Mapping[str, object], settings: RunSettings) -> list[tuple[str, Any, Any]]:
+def changed_keys(stored: Mapping[str, object], settings: RunSettings) -> list[tuple[str, Any, Any]]:
     """Return (key, old, new) for each changed key, except for the `RunSettings.LOCATION_KEYS`."""
     before, now = flatten(stored), flatten(settings.dump())
     return [

@@ -22,7 +22,7 @@ from paramserver.checkpoint.runs.remote.index import RunIndex
 from tests.harness.faults.proxy import Proxy
 from tests.harness.minio import BUCKET, Minio
 from tests.harness.numpy_scripts import regression
-from tests.harness.process import THROTTLED_ENV, Running, environment, wait_for_exit
+from tests.harness.process import THROTTLED_ENV, Hold, Running, environment, wait_for_exit
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -111,6 +111,25 @@ def check_resume_is_bit_identical(minio: Minio, prefix: str, tmp_path: Path) -> 
     assert result["checkpoint"] == f"{url}/checkpoints/{committed(minio, prefix)[0]}"
     assert folders(minio, prefix) == set(committed(minio, prefix))
     assert not any((tmp_path / "other" / "runs").iterdir())
+
+
+def test_one_command_line_starts_resumes_and_finishes(minio: Minio, tmp_path: Path) -> None:
+    url, hold = f"s3://{BUCKET}/auto", Hold(tmp_path, gradients=60)
+    job = (*DIGITS, "--epochs=6", "--output", url, "--resume", "auto")
+    with Running("paramserver", *job, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
+        running.wait_until(lambda: "  step " in running.stderr, PATIENCE)
+        running.signal(signal.SIGTERM)
+        running.wait_until(lambda: "stopping gracefully" in running.stderr, PATIENCE)
+        hold.release()
+        assert running.finish(PATIENCE)[1]["status"] == "stopped"
+    assert "starting a new run" in running.stderr
+    resumed, again = command(tmp_path / "second", *job), command(tmp_path / "third", *job)
+    assert "resuming from" in resumed.stderr
+    assert "has already finished" in again.stderr
+    first, second = (json.loads(done.stdout) | {"total_seconds": 0} for done in (resumed, again))
+    assert first == second
+    command(tmp_path / "alone", *DIGITS, "--epochs=6", "--output", "run")
+    assert get(minio, f"auto/{MODEL_FILE}") == (tmp_path / "alone/run" / MODEL_FILE).read_bytes()
 
 
 async def test_resume_after_a_kill_during_an_upload(

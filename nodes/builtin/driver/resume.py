@@ -11,6 +11,7 @@ from typing import Any
 
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.config import SOURCE_KEYS
+from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_model, read_tabular_schema
@@ -20,7 +21,13 @@ from nodes.builtin.recipe.loading import (
     check_momentum_is_used,
     with_absolute_paths,
 )
-from nodes.run import SAVED_DATA_FILES, load_resume, restore_settings, stored_settings
+from nodes.run import (
+    SAVED_DATA_FILES,
+    check_fixed_keys,
+    load_resume,
+    restore_settings,
+    stored_settings,
+)
 from paramserver.checkpoint import (
     MANIFEST,
     MODEL_FILE,
@@ -51,12 +58,7 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
         BadCheckpoint: The checkpoint is corrupt, or belongs to a different model or dataset.
     """
     spec, task, where = checkpoint.spec, plan.task, f"checkpoint {checkpoint.directory}"
-    if spec.data_fingerprint != (fingerprint := task.dataset.fingerprint()):
-        raise BadCheckpoint(
-            f"{where}: {task.recipe.data.path or task.dataset.name} has changed, or this version "
-            f"prepares it differently (fingerprint {fingerprint:.12}, was "
-            f"{spec.data_fingerprint:.12}): resume with the same data, or start a new run"
-        )
+    check_same_data(checkpoint, task.recipe, task.dataset)
     if spec.table.size != task.model.size:
         raise BadCheckpoint(
             f"{where}: it has {spec.table.size:,} parameters, the recipe's model {task.model.size:,}"
@@ -79,6 +81,16 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
     dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
     return replace(plan, task=task, resume=resume, model_info=task.model_info)
+
+
+def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) -> None:
+    """Raise `BadCheckpoint` unless ``dataset``, the data of ``recipe``, is that of the checkpoint."""
+    if (before := checkpoint.spec.data_fingerprint) != (fingerprint := dataset.fingerprint()):
+        raise BadCheckpoint(
+            f"checkpoint {checkpoint.directory}: {recipe.data.path or dataset.name} has changed, or "
+            f"this version prepares it differently (fingerprint {fingerprint:.12}, was "
+            f"{before:.12}): resume with the same data, or start a new run"
+        )
 
 
 def _schema(checkpoint: Checkpoint) -> Schema:
@@ -116,8 +128,30 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)
     check_momentum_is_used(loaded, str(checkpoint.directory / MANIFEST))
-    recipe = loaded.config
-    resized = recipe.train.batch_size != stored["train"]["batch_size"]
+    _check_batch_size(loaded.config, stored["train"]["batch_size"])
+    return with_absolute_paths(loaded.config)
+
+
+def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
+    """Check that ``recipe`` describes the checkpoint's run, and return the checkpoint to resume from.
+
+    A learning rate from ``paramserver runs set`` outlasts a restart with an unchanged recipe. It is
+    dropped if the recipe's own schedule has changed, because that is the later decision.
+
+    Raises:
+        BadCheckpoint: The checkpoint has no recipe, or a corrupt one.
+        ConfigurationError: The recipes differ in keys that are fixed; one line per key.
+    """
+    stored = stored_recipe(checkpoint)
+    check_fixed_keys(stored.dump(), recipe)
+    old, new = stored.train, recipe.train
+    _check_batch_size(recipe, old.batch_size)
+    same_schedule = (old.learning_rate, old.warmup) == (new.learning_rate, new.warmup)
+    return checkpoint if same_schedule else without_operators_rate(checkpoint)
+
+
+def _check_batch_size(recipe: Recipe, before: int) -> None:
+    resized = recipe.train.batch_size != before
     if resized and recipe.pretrain.method is not None:
         raise ConfigurationError(
             "train.batch_size: cannot change in a run with pretraining, whose schedule counts updates"
@@ -126,14 +160,13 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         raise ConfigurationError(
             "train.batch_size: cannot change when resuming a run with train.solver"
         )
-    return with_absolute_paths(recipe)
 
 
 def without_operators_rate(checkpoint: Checkpoint) -> Checkpoint:
     """Return a copy of a checkpoint without the learning rate that was set by ``paramserver runs set``.
 
-    `recipe_of` has already moved that rate into the recipe. If the checkpoint kept it, it would
-    override a rate from ``--set``.
+    If the checkpoint kept that rate, it would override the recipe's. `recipe_of` moves it into the
+    recipe, where ``--set`` can change it.
     """
     return replace(checkpoint, run={**checkpoint.run, "learning_rate": None})
 

@@ -9,7 +9,7 @@ from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.driver.resume import resume_plan, stored_recipe, tabular_schema
+from nodes.builtin.driver.resume import check_same_data, resume_plan, stored_recipe, tabular_schema
 from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_tabular_schema
@@ -106,6 +106,17 @@ class TrainingSession(Session[RecipeTask]):
         if self._launched is None:
             plan = replace(plan, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
+
+    def load_same_data(self, recipe: Recipe) -> Dataset:
+        """Load the data of a resumed run, before `prepare` starts any peer. Blocks.
+
+        Raises:
+            UserError: The data is invalid, or is not that of the checkpoint.
+        """
+        assert self._checkpoint is not None
+        dataset = load_dataset(recipe.data, _base_schema(recipe, self._checkpoint))
+        check_same_data(self._checkpoint, recipe, dataset)
+        return dataset
 
     def detach(self, recipe: Recipe) -> None:
         """Load the data, and hand the run to a standing cluster instead of running it. Blocks.

@@ -172,7 +172,8 @@ class ScriptSession(Session[ScriptTask]):
         microbatches = None
         if checkpoint is not None and not checkpoint.spec.elastic_microbatches:
             microbatches = checkpoint.spec.table.microbatches
-        task = ScriptTask(description, config, microbatches, standalone=self._parent is not None)
+        command, standalone = self._script, self._parent is not None
+        task = ScriptTask(description, config, microbatches, command=command, standalone=standalone)
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         spec = task.spec(run, workers, None)  # raises for microbatches that do not fit the script

@@ -135,7 +135,9 @@ class RunDirectory:
                     os.close(lock)
         if fresh:
             self.track(lock_file)
-        occupied = (self.path / MODEL_FILE).exists() or any(self.path.glob(f"{CHECKPOINTS_DIR}/*"))
+        # A hidden entry is what a kill left of an incomplete checkpoint.
+        saved = any(self.path.glob(f"{CHECKPOINTS_DIR}/[!.]*"))
+        occupied = saved or (self.path / MODEL_FILE).exists()
         if occupied and not self._resuming:
             raise UserError(
                 f"{self.path} holds another run: choose another --output, or continue with "

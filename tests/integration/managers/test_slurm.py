@@ -4,6 +4,7 @@ import json
 import shlex
 import stat
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -26,7 +27,7 @@ from tests.harness.managers.contract import (
 )
 from tests.harness.managers.sandbox import wait_for
 from tests.harness.managers.slurm import Slurm, run_slurm
-from tests.harness.process import Running
+from tests.harness.process import SLOW_WORKERS, Hold, Running
 
 pytestmark = [pytest.mark.integration, pytest.mark.manager, pytest.mark.timeout(600)]
 
@@ -123,6 +124,29 @@ def test_jobs_get_their_settings_and_different_nodes_and_drain_on_scancel(
         wait_for_replacement(slurm, running, "peer-1", old)
         assert "cancelled): restarting it" in running.stderr
     assert DRAINED in (tmp_path / "out/peer-1.log").read_text()
+
+
+def test_requeued_job_resumes_with_the_same_command_line(slurm: Slurm, tmp_path: Path) -> None:
+    hold, log = Hold(tmp_path, gradients=100), tmp_path / "log"
+    env = [f"{name}={value}" for name, value in (SLOW_WORKERS | hold.env).items()]
+    words = ["env", *env, sys.executable, "-m", "paramserver", "train", *CSV, *COMMON, "--peers=1"]
+    script = f"exec {shlex.join([*words, '--output=out', '--resume=auto'])}"
+    options = (f"--chdir={tmp_path}", "--output=log", "--open-mode=append", "--requeue")
+    job = slurm.submit(script, *options)
+    wait_for(lambda: log.exists() and has_trained(log.read_text()), log.read_text, START_TIMEOUT)
+    slurm.call("scontrol", "requeue", job)
+    wait_for(lambda: "stopping gracefully" in log.read_text(), log.read_text, START_TIMEOUT)
+    hold.release()
+    wait_for(lambda: slurm.state(job) == "PENDING", lambda: slurm.state(job), START_TIMEOUT)
+    # Slurm would wait two minutes. It refuses a job in the second in which it revoked its credential.
+    revoked = time.time()
+    wait_for(lambda: time.time() > revoked + 1, lambda: job, START_TIMEOUT)
+    slurm.call("scontrol", "update", f"JobId={job}", "StartTime=now")
+    wait_for(lambda: slurm.state(job) in ("COMPLETED", "FAILED"), log.read_text, START_TIMEOUT)
+    assert slurm.state(job) == "COMPLETED", log.read_text()
+    assert log.read_text().count("starting a new run") == 1
+    assert log.read_text().count("resuming from") == 1
+    assert checksum(tmp_path / "out") == local_checksum(CSV)
 
 
 def test_batch_script_trains_on_both_nodes_of_its_allocation(slurm: Slurm, tmp_path: Path) -> None:

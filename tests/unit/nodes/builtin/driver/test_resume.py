@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodes.builtin.driver.resume import recipe_of, stored_recipe
+from nodes.builtin.driver.resume import match_recipe, recipe_of, stored_recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.run.resume import describe_changes
 from paramserver.errors import BadCheckpoint, ConfigurationError
@@ -54,6 +54,19 @@ def test_operators_learning_rate_replaces_the_schedule_unless_overridden() -> No
     train = recipe_of(given, [], {}).train
     assert (train.learning_rate, train.warmup) == (0.5, 0)
     assert recipe_of(given, ["train.learning_rate=0.1"], {}).train.learning_rate == 0.1
+
+
+def test_operators_learning_rate_outlasts_an_unchanged_recipe(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("nodes.builtin.driver.resume.without_operators_rate", lambda _: "dropped")
+    given: Any = stored()
+    for sets, expected in (
+        ([], given),
+        (["train.epochs=99"], given),
+        (["train.warmup=7"], "dropped"),
+    ):
+        assert match_recipe(given, load_recipe("digits", sets=sets, environ={}).config) == expected
 
 
 def test_local_peers_override_stored_zookeeper() -> None:

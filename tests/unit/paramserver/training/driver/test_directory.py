@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import os
 from pathlib import Path
 
 import pytest
@@ -101,8 +102,9 @@ def test_file_system_without_locks_is_supported(
 
 def test_existing_run_can_be_resumed_but_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "result.json").touch()  # of a run that failed before it had trained
+    (partial := tmp_path / "checkpoints/.run-1-000000005.part").mkdir(parents=True)
     with RunDirectory(tmp_path):
-        pass
+        os.removedirs(partial)
     (tmp_path / "model.safetensors").touch()
     with pytest.raises(UserError, match="holds another run"), RunDirectory(tmp_path):
         pass

@@ -1,0 +1,93 @@
+"""Implements ``--resume auto``, with which one command line both starts and resumes a run.
+
+Slurm, Kubernetes and systemd restart a job with the command that started it. The command therefore
+looks at its ``--output``, and does one of three things:
+
+- The output has no checkpoint. The run starts from the beginning, also if an earlier attempt was killed
+  before its first checkpoint.
+- The output has a checkpoint. The run resumes, if the command describes the same run.
+- That run has finished. The command prints its result, and changes nothing.
+
+Only the absence of every checkpoint leads to a new run. Damaged checkpoints and an unreadable output
+are errors, because a new run would replace days of training without anyone noticing.
+
+Unlike ``--resume DIRECTORY``, the command takes no settings from the checkpoint. It loads them as for a
+new run, and `nodes.run.resume.check_fixed_keys` compares them with the checkpoint's.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+from nodes.run.locations import parse_path
+from nodes.run.resume import changed_keys
+from nodes.run.settings import RunSettings
+from paramserver.base import echo
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    Bucket,
+    ObjectUrl,
+    list_checkpoints,
+    read_index,
+)
+from paramserver.errors import NotReady, UserError
+from paramserver.training import RESULT_FILE, Result
+
+AUTO = Path("auto")
+"""The value of ``--resume`` that lets the output decide."""
+DURATION_KEYS = r"train\.epochs$|early_stopping\."
+"""Matches the keys that decide when a run ends. Changing one of them reopens a finished run."""
+
+
+def has_checkpoints(location: Path) -> bool:
+    """Return True if a run's directory or URL has any checkpoint, whether damaged or not."""
+    if isinstance(location, ObjectUrl):
+        index = read_index(Bucket(location.bucket, retries=1), location)
+        return index is not None and bool(index.checkpoints)
+    return bool(list_checkpoints(location / CHECKPOINTS_DIR))
+
+
+def resume_source(output: Path | None) -> Path | None:
+    """Return ``output`` if there is a run to resume in it, and None if a new run starts there.
+
+    Raises:
+        UserError: There is no output.
+        NotReady: The output cannot be read, or the parent of its directory is missing.
+    """
+    if output is None:
+        raise UserError("--resume auto needs --output, the directory or URL that keeps the run")
+    location = parse_path(output)
+    try:
+        if has_checkpoints(location):
+            return output
+        if not isinstance(location, ObjectUrl) and not location.parent.is_dir():
+            raise NotReady(
+                f"{location.parent}: no such directory: mount it or create it; --resume auto does "
+                "not, because a run on a missing mount would start from the beginning"
+            )
+    except OSError as error:
+        raise NotReady(f"cannot read {location}: {error.strerror}") from error
+    echo(f"starting a new run: {location} has no checkpoint")
+    return None
+
+
+def finished_result(directory: Path, settings: RunSettings) -> Result | None:
+    """Return the result in ``directory`` if its run has finished and ``settings`` ask for no more.
+
+    If the result or the model is lost, the run counts as unfinished. Resuming it writes both again.
+    """
+    try:
+        saved = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return None
+    changes = changed_keys(saved.settings or {}, settings)
+    if saved.status != "done" or any(re.match(DURATION_KEYS, key) for key, _, _ in changes):
+        return None
+    if isinstance(parse_path(saved.output or ""), ObjectUrl):
+        return saved
+    # The directory may have moved, or the command may run in another working directory.
+    saved.output, saved.model_file = str(directory), str(directory / MODEL_FILE)
+    return saved if (directory / MODEL_FILE).is_file() else None
