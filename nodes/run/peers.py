@@ -21,7 +21,14 @@ from paramserver.config import (
     to_options,
 )
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.peer import LOOPBACK, Launcher, LaunchJob, PeerCommand, partition_cores
+from paramserver.peer import (
+    LOOPBACK,
+    Launcher,
+    LaunchJob,
+    PeerCommand,
+    partition_cores,
+    raise_open_file_limit,
+)
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
@@ -152,6 +159,7 @@ def plan_peers(
     shards = cluster.shard_count if dedicated and join is None else 0
     if local:
         _check_local_resources(launch, count + shards)
+        raise_open_file_limit(count + shards)
     keys = _inherited_keys(settings)
     if join is not None or (script and local and not is_loopback(cluster.host)):
         # These peers meet others that the run did not start, so they need its network settings.

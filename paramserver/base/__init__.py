@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         write_atomic,
     )
     from paramserver.base.histogram import Count, Histogram
-    from paramserver.base.hosts import connect_to, local_address, resolve_host
+    from paramserver.base.hosts import connect_to, local_address, reachable_address, resolve_host
     from paramserver.base.identity import (
         ChainOwner,
         Consistency,

@@ -1,10 +1,12 @@
-"""DNS resolution and TCP connection setup that a slow name server cannot stall."""
+"""This machine's addresses, and DNS lookups and connections that a slow name server cannot stall."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import socket
+import sys
 import threading
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -14,6 +16,10 @@ from aiohappyeyeballs import start_connection
 HAPPY_EYEBALLS_DELAY = 0.25
 """Seconds before a host's next address is tried in parallel (RFC 8305)."""
 DISCARD_PORT = 9
+ELSEWHERE = {socket.AF_INET: "198.51.100.1", socket.AF_INET6: "ff0e::db8:0:1"}
+"""Addresses that are reserved for documentation, and so stand for any other machine. The IPv6 one
+is a multicast address, to which every interface has a route.
+"""
 
 
 class Address(NamedTuple):
@@ -44,23 +50,51 @@ async def connect_to(host: str, port: int, *, timeout: float) -> socket.socket:
         return await start_connection(infos, happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY)
 
 
-def local_address(host: str) -> str:
+def local_address(host: str, family: int = socket.AF_UNSPEC, interface: str = "") -> str:
     """Return the IP address of this machine's interface that reaches ``host``. Sends nothing.
 
     A machine's own name is no substitute: it may resolve to loopback or to another network.
+
+    Args:
+        host: A name or an IP address.
+        family: The address family to use; by default any.
+        interface: The only interface to consider, such as "eth0". Requires Linux.
 
     Raises:
         OSError: The host is unknown, or no route leads to it.
     """
     errors = []
-    for family, name in _getaddrinfo(host, DISCARD_PORT):
+    for found, _, _, _, name in socket.getaddrinfo(host, DISCARD_PORT, family, socket.SOCK_DGRAM):
         try:
-            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            with socket.socket(found, socket.SOCK_DGRAM) as probe:
+                if interface:
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
                 probe.connect(name)
                 return str(probe.getsockname()[0])
         except OSError as error:
             errors.append(error)
     raise errors[0]
+
+
+def reachable_address(toward: Sequence[str] = (), family: int = socket.AF_INET) -> str:
+    """Return the address at which other machines most likely reach this one. Blocks for DNS lookups.
+
+    The result is the first of these that is neither a loopback nor a link-local address: the address
+    that reaches one of the hosts ``toward``, the address of the machine's own name, that of its default
+    route, and that of any interface. If the machine has no such address, the result is its name.
+    """
+    elsewhere = ELSEWHERE[socket.AddressFamily(family)]
+    routes = [(host, "") for host in (*toward, socket.gethostname(), elsewhere)]
+    with contextlib.suppress(OSError):  # a sandbox may forbid the listing
+        routes += [
+            (elsewhere, name) for _, name in socket.if_nameindex() if sys.platform == "linux"
+        ]
+    for host, interface in routes:
+        with contextlib.suppress(OSError, UnicodeError):
+            address = ipaddress.ip_address(local_address(host, family, interface))
+            if not (address.is_loopback or address.is_link_local or address.is_unspecified):
+                return str(address)
+    return socket.gethostname()
 
 
 async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:

@@ -12,7 +12,8 @@ from paramserver.base import PeerId, echo, local_address, root_cause, run_loop
 from paramserver.checkpoint import open_storage
 from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
-from paramserver.config import PeerConfig, TlsConfig, is_loopback, parse_address, split_address
+from paramserver.cluster import coordinator_hosts
+from paramserver.config import PeerConfig, TlsConfig, is_loopback, split_address
 from paramserver.errors import NotReady
 from paramserver.monitor import log_cluster_events, page_url
 from paramserver.peer import (
@@ -75,6 +76,7 @@ def run_in_foreground(
         shard=shard,
         role=role,
         join=join,
+        waits_for_coordinator=info is None,
         open_optimizer_device=partial(
             open_optimizer_device, config.device.select, config.device.target_cpu
         ),
@@ -117,10 +119,13 @@ async def _serve(
     The peer stops on a signal, when its launcher closes the ``lifeline`` pipe, or when ``monitor``
     raises an error.
     """
-    stop = asyncio.Event()
+    stop, startup = asyncio.Event(), asyncio.timeout(None)
+    starting = True
 
     def leave(reason: str) -> None:
         log.info("shutting down gracefully: %s", reason)
+        if starting and not stop.is_set():  # the wait for the coordinator may be long
+            startup.reschedule(0)
         stop.set()
 
     signals = Signals(leave)
@@ -145,14 +150,12 @@ async def _serve(
                 "warning: --insecure: any process that reaches this port can read and change the "
                 "weights"
             )
-        zookeeper = peer.config.cluster.zookeeper.address
-        remote = zookeeper and not all(
-            is_loopback(one) for one, _ in parse_address(zookeeper).hosts
-        )
-        if remote and is_local(peer.address):
+        remote = not all(map(is_loopback, coordinator_hosts(peer.config.cluster, peer.join)))
+        # With ZooKeeper, any peer may become the leader, to which the others connect.
+        if remote and is_local(peer.address) and (peer.join is None or "shard" in peer.roles):
             echo(
                 f"warning: peers on other machines cannot reach {peer.address}: use "
-                "--listen 0.0.0.0:PORT, and set cluster.advertise if they need another host name"
+                "--listen 0.0.0.0:PORT"
             )
 
     host = None
@@ -167,7 +170,15 @@ async def _serve(
             # The stack unwinds in reverse, so the lifeline is still watched if the shutdown hangs.
             if lifeline is not None:
                 start(watch_lifeline(lifeline, lambda: leave("the launcher exited")))
-            await stack.enter_async_context(peer.running())
+            try:
+                async with startup:
+                    await stack.enter_async_context(peer.running())
+            except TimeoutError:
+                if not startup.expired():
+                    raise
+                return signals
+            finally:
+                starting = False
             ready()
             start(log_cluster_events(peer))
             if monitor is not None:

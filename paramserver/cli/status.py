@@ -40,9 +40,10 @@ def status(
         print(json.dumps({"token": found}) if json_ else found)
         return
 
-    async def fetch() -> Status:
+    async def fetch() -> tuple[Status, str | None]:
         members = await list_members(target.cluster, target.join, target.secret)
         async with connect_operator(target, members) as client:
+            host = await client.name_at(target.join) if target.join is not None else None
             cluster_map, health = await client.cluster_map(), await client.health()
             document = describe_cluster(target.cluster.name, cluster_map, members, health)
             runs = document["runs"]
@@ -51,12 +52,10 @@ def status(
             await asyncio.gather(*(_add_state(client, run) for run in runs))
         is_only = len(runs) == 1 and target.run in (None, runs[0]["name"])
         document["run"] = runs[0]["state"] if is_only else None
-        return document
+        return document, host
 
-    document = run_loop(fetch())
-    print(
-        encode_json(document).decode() if json_ else "\n".join(format_status(document, target.join))
-    )
+    document, host = run_loop(fetch())
+    print(encode_json(document).decode() if json_ else "\n".join(format_status(document, host)))
 
 
 async def _add_state(client: Operator, run: ListedRun) -> None:

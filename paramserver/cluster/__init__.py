@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from paramserver.cluster.failure_detector import FailureDetector, has_exited
     from paramserver.cluster.joining import (
         WILDCARDS,
-        announced_address,
+        advertised_host,
+        coordinator_hosts,
         register,
         verify_membership,
     )

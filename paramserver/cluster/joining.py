@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
 import socket
+from collections.abc import Sequence
 
-from paramserver.base import PROBE_TIMEOUT, PeerId
+from paramserver.base import (
+    PREDECESSOR_WAIT_SESSIONS,
+    PROBE_TIMEOUT,
+    STORE_RETRY_DELAY,
+    PeerId,
+    reachable_address,
+)
 from paramserver.cluster.coordination.coordinator import MemberInfo
 from paramserver.cluster.coordination.members import Members
-from paramserver.config import join_address
+from paramserver.config import ClusterConfig, parse_address, split_address
 from paramserver.errors import ConfigurationError, NodeExists, NotReady, RequestFailed
 from paramserver.rpc import ConnectionPool
 
@@ -20,22 +29,35 @@ WILDCARDS = ("0.0.0.0", "::")
 MAX_MEMBERS_TRIED = 3
 """Maximum number of members that a new peer tries to authenticate with before registering."""
 
+ADDRESS_ADVICE = "an address that the other machines can reach, in --listen or cluster.advertise"
 
-def announced_address(bound: str, host: str, advertise: str | None) -> str:
-    """Return the ``host:port`` at which other peers should connect to this peer.
+
+def coordinator_hosts(cluster: ClusterConfig, join: str | None) -> list[str]:
+    """Return the host of ``join``, or else ZooKeeper's hosts; none for the coordinator's own peer."""
+    if join is not None:
+        return [split_address(join)[0]]
+    zookeeper = cluster.zookeeper.address
+    return [host for host, _ in parse_address(zookeeper).hosts] if zookeeper else []
+
+
+async def advertised_host(cluster: ClusterConfig, join: str | None) -> str:
+    """Return the host at which other peers should connect to a peer with this configuration.
+
+    A peer that listens on all interfaces advertises the IP address with which it reaches the
+    coordinator. Its machine's name would need DNS, and several machines may have the same name.
 
     Args:
-        bound: The ``host:port`` that the listener is bound to.
-        host: The configured bind host. A wildcard is replaced by the machine's hostname.
-        advertise: A host that overrides the bound one.
+        cluster: The peer's configuration.
+        join: ``host:port`` of the peer that hosts the coordinator, if another peer does.
     """
-    if advertise is None and host in WILDCARDS:
-        advertise = socket.gethostname()
-    return bound if advertise is None else join_address(advertise, int(bound.rpartition(":")[2]))
+    if cluster.advertise is not None or cluster.host not in WILDCARDS:
+        return cluster.advertise or cluster.host
+    family = socket.AF_INET6 if ":" in cluster.host else socket.AF_INET
+    return await asyncio.to_thread(reachable_address, coordinator_hosts(cluster, join), family)
 
 
 async def verify_membership(
-    me: PeerId, members: Members, pool: ConnectionPool, *, timeout: float
+    me: PeerId, members: Members, pool: ConnectionPool, *, join: str | None, timeout: float
 ) -> None:
     """Connect to the newest members until one accepts this peer's handshake.
 
@@ -44,9 +66,11 @@ async def verify_membership(
 
     Raises:
         NotReady: Members responded but none accepted this peer, for example because of a wrong
-            secret.
+            secret; or the peer at ``join`` advertises an address that this machine cannot use.
     """
     others = [member for member in await members.read() if member.name != me.name]
+    if join is not None and all(other.address != join for other in others):
+        await _verify_coordinator_address(join, others, pool, timeout)
     others.sort(key=lambda member: member.incarnation)
     rejection: NotReady | None = None
     for other in others[-MAX_MEMBERS_TRIED:]:
@@ -62,20 +86,62 @@ async def verify_membership(
         raise rejection
 
 
-async def register(info: MemberInfo, members: Members) -> None:
+async def _verify_coordinator_address(
+    join: str, others: Sequence[MemberInfo], pool: ConnectionPool, timeout: float
+) -> None:
+    """Check that the peer that answers at ``join`` also answers at the address that it advertises.
+
+    That peer has no coordinator to choose its address by, so on a machine with several networks it may
+    have chosen the wrong one. Joining would then succeed, but every later request would fail.
+    """
+    with contextlib.suppress(RequestFailed):  # the session with the coordinator handles an outage
+        name = (await pool.connection(join, timeout)).remote.name
+        # A driver holds no slices and never leads, so ``join`` is enough to reach it.
+        for host in (one for one in others if one.name == name and not one.driver):
+            with contextlib.suppress(RequestFailed, NotReady):
+                if (await pool.connection(host.address, timeout)).remote.name == name:
+                    return
+            raise NotReady(
+                f"{name} answers at {join}, but not at {host.address}, which it advertises: "
+                f"restart it with {ADDRESS_ADVICE}"
+            )
+
+
+def _collide(one: MemberInfo, other: MemberInfo) -> bool:
+    """Return True if two peers have one address, and either is a shard.
+
+    Workers and drivers need not be reachable, so those of two machines may share a loopback address.
+    """
+    has_shard = "shard" in (*one.roles, *other.roles)
+    return has_shard and one.address == other.address and one.name != other.name
+
+
+async def register(info: MemberInfo, members: Members, *, session_timeout: float) -> None:
     """Register this peer as a cluster member.
 
     Raises:
-        NotReady: Another member has the same name.
+        NotReady: Another member has the same name, or the same address.
         ConfigurationError: This shard has a storage and another has none, or the other way around.
     """
-    for other in await members.read() if "shard" in info.roles else ():
+    known = await members.read()
+    for other in known if "shard" in info.roles else ():
         differs = bool(other.storage) != bool(info.storage)
         if "shard" in other.roles and other.name != info.name and differs:
             raise ConfigurationError(
                 f"cluster.storage is set on {info.name if info.storage else other.name}, but not on "
                 f"{other.name if info.storage else info.name}: set it on all shards or on none"
             )
+    # A peer that has crashed at this address stays a member until its session expires.
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + PREDECESSOR_WAIT_SESSIONS * session_timeout
+    while rival := next((other for other in known if _collide(info, other)), None):
+        if loop.time() > deadline:
+            raise NotReady(
+                f"{rival.name} advertises {info.address} too, so this peer would connect to itself "
+                f"instead: give each peer {ADDRESS_ADVICE}"
+            )
+        await asyncio.sleep(STORE_RETRY_DELAY)
+        known = await members.read()
     try:
         await members.register(info)
     except NodeExists as error:

@@ -150,7 +150,8 @@ class PeerHealth(NamedTuple):
         unreachable: The addresses that it keeps failing to connect to.
         problems: The problems of the slices and schedulers that it serves.
         checkpoints: The checkpoint of each run whose scheduler it serves.
-        owns_cluster: True for a driver that started the cluster for its own run.
+        accepts_few_shards: True if this peer started the cluster, and does not require a shard for
+            each replica: it is a run's driver, or its ``cluster.replicas`` is not set.
         rows: Set by a shard that holds slices with sparse tables.
         transfers: How long its recent transfers to each host took.
     """
@@ -158,7 +159,7 @@ class PeerHealth(NamedTuple):
     unreachable: list[str]
     problems: list[Problem]
     checkpoints: dict[str, RunCheckpoint]
-    owns_cluster: bool = False
+    accepts_few_shards: bool = False
     rows: ShardRows | None = None
     transfers: tuple[Transfers, ...] = ()
 

@@ -219,7 +219,8 @@ class ClusterConfig(Section):
         shard_memory: The memory that a shard offers for slices, in bytes or with a binary unit: "4G".
             A run that would exceed it is queued. Defaults to 80 % of the machine's or container's.
         timeout: How long a request may go without progress.
-        recovery_timeout: How long a run survives without workers, or while it is unreachable.
+        recovery_timeout: How long a run survives without workers, or while it is unreachable; and
+            how long ``start`` and ``worker`` wait for their coordinator.
         pause_timeout: How long a standing cluster keeps the state of a recipe's run whose driver is
             gone. The run is paused meanwhile, and ``paramserver runs attach`` picks it up.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
@@ -230,7 +231,8 @@ class ClusterConfig(Section):
         host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
             ``insecure``.
         port: The port to listen on; 0 picks a free port.
-        advertise: The host name to announce to other peers instead of ``host``.
+        advertise: The name or IP address at which other peers connect to this one. Defaults to ``host``
+            or, if that means all interfaces, to the IP address that reaches the coordinator.
         secret_file: A private file with the shared secret, at least 32 random bytes, that
             authenticates peers and clients and encrypts their traffic. Beyond loopback and without
             ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``start`` creates when it

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from paramserver.peer.launch.managers import MANAGERS, create_launcher
     from paramserver.peer.launch.managers.local import LOOPBACK
     from paramserver.peer.launch.supervisor import Supervisor, Verdict
+    from paramserver.peer.limits import raise_open_file_limit
     from paramserver.peer.peer import Peer
     from paramserver.peer.watchdog import watch_coordinator, watch_driver
 else:

@@ -7,6 +7,8 @@ import os
 import resource
 from pathlib import Path
 
+from paramserver.errors import NotReady
+
 SHARD_MEMORY_FRACTION = 0.8
 """The share of the process's memory that a shard offers by default.
 
@@ -29,14 +31,32 @@ def default_shard_memory() -> int:
     return int(SHARD_MEMORY_FRACTION * min(limits))
 
 
-MIN_OPEN_FILES = 4096
+AMPLE_OPEN_FILES = 4096
 """Enough file descriptors for a peer's inbound connections, outbound connections and files."""
+MIN_OPEN_FILES, OPEN_FILES_PER_PEER = 128, 22
+"""The fewest file descriptors that a peer needs: in all, and for each peer on its machine, with which
+it shares several connections and their shared memory.
+"""
 
 
-def raise_open_file_limit() -> None:
-    """Raise the soft ``RLIMIT_NOFILE`` to `MIN_OPEN_FILES`, or to the hard limit if that is lower."""
+def raise_open_file_limit(peers: int = 1) -> None:
+    """Raise the soft ``RLIMIT_NOFILE`` to `AMPLE_OPEN_FILES`, or to the hard limit if that is lower.
+
+    Args:
+        peers: The number of peers that this process starts on its machine. They inherit the limit.
+
+    Raises:
+        NotReady: The hard limit is too low.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(MIN_OPEN_FILES, hard)
+    needed = max(MIN_OPEN_FILES, OPEN_FILES_PER_PEER * peers)
+    ample = max(AMPLE_OPEN_FILES, needed)
+    target = ample if hard == resource.RLIM_INFINITY else min(ample, hard)
+    if target < needed:
+        raise NotReady(
+            f"the limit of open files is {hard}, and each peer needs at least {needed}: raise "
+            f"it to {ample} with `ulimit -n`, or with LimitNOFILE in a systemd unit"
+        )
     if soft != resource.RLIM_INFINITY and soft < target:
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))

@@ -34,15 +34,15 @@ from paramserver.cluster import (
     MemberInfo,
     StoredMap,
     StoreService,
-    announced_address,
+    advertised_host,
     initial_map,
     open_store,
     register,
     removed_members,
     verify_membership,
 )
-from paramserver.config import PeerConfig, WorkerScope, is_loopback, read_status_token
-from paramserver.errors import NotReady
+from paramserver.config import PeerConfig, WorkerScope, is_loopback, join_address, read_status_token
+from paramserver.errors import NotReady, Unsupported
 from paramserver.monitor import (
     DialBackService,
     HealthMonitor,
@@ -90,6 +90,8 @@ class Peer:
         join: ``host:port`` of the peer that hosts the coordinator. If None, the peer uses the
             configured ZooKeeper or, without one, hosts the embedded coordinator.
         candidate: False for peers that must never be the leader, such as launchers and drivers.
+        waits_for_coordinator: True if the peer may have been started before its coordinator. It then
+            tries to connect for ``cluster.recovery_timeout``, if that exceeds ``cluster.timeout``.
         open_optimizer_device: Opens the device that applies updates; required for a shard.
         network: The transport; TCP by default.
         clock: Returns monotonic seconds.
@@ -111,6 +113,7 @@ class Peer:
         role: Role | None = None,
         join: str | None = None,
         candidate: bool = True,
+        waits_for_coordinator: bool = False,
         open_optimizer_device: Callable[[], OptimizerBackend] | None = None,
         network: Network | None = None,
         clock: Clock = time.monotonic,
@@ -128,6 +131,8 @@ class Peer:
         self._open_page = open_page
         self._role = role
         self._timeout = timeout = config.cluster.timeout
+        patience = config.cluster.recovery_timeout if waits_for_coordinator else 0.0
+        self._join_timeout = max(timeout, patience)
         self._identity = Identity(config.cluster.name, me.name, me.incarnation)
         self._hosts_coordinator = join is None and config.cluster.zookeeper.address is None
         self._coordinator: Coordinator | None = None
@@ -212,7 +217,9 @@ class Peer:
             dials.unreachable,
             self.pool.transfers,
             clock,
-            owns_cluster=self._hosts_coordinator and not candidate,
+            # A cluster with an embedded coordinator depends on one machine anyway.
+            accepts_few_shards=self._hosts_coordinator
+            and not (candidate and "replicas" in config.cluster.model_fields_set),
         )
         self.requests.add(self.health.handlers)
         counters = self._replicator.counters if self._replicator is not None else None
@@ -292,18 +299,19 @@ class Peer:
         """Start the peer listener and the status server."""
         cluster, status = self.config.cluster, self.config.status
         dispatch, budget = self.requests.dispatch, ReceiveBudget()
+        host = await advertised_host(cluster, self.join)
         bound, self._listener = await self._network.listen(
             cluster.host, cluster.port, dispatch, budget
         )
         stack.push_async_callback(self._listener.close, CLOSE_TIMEOUT)
-        self.address = announced_address(bound, cluster.host, cluster.advertise)
+        port = bound.rpartition(":")[2]
+        self.address = bound if host == cluster.host else join_address(host, int(port))
         # An advertised address may point to a proxy, which a Unix socket would bypass.
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)
         self.pool.add(self.address, LoopbackChannel(self._identity, dispatch, budget))
         server = self._open_page(self._status.document, self._status.ready)
-        name = self.address.rpartition(":")[0].strip("[]")
-        advertised = None if is_loopback(name) else name
+        advertised = None if is_loopback(host) else host
         self.status_address = await server.start(
             status.host, status.port, advertised, self.status_token
         )
@@ -315,7 +323,16 @@ class Peer:
         cluster = self.config.cluster
         store: CoordinationStore | None = embedded
         if store is None:
-            store = await open_store(cluster, self.join, self._network, clock=self._clock)
+            try:
+                store = await open_store(
+                    cluster, self.join, self._network, timeout=self._join_timeout, clock=self._clock
+                )
+            except Unsupported as error:
+                name = (await self.pool.connection(str(self.join), self._timeout)).remote.name
+                raise NotReady(
+                    f"{self.join} leads to {'this peer itself' if name == self.me.name else name}, "
+                    "which hosts no coordinator: --join the IP address of the peer that hosts it"
+                ) from error
         self._coordinator = Coordinator(store, cluster=cluster.name, generation=cluster.generation)
         self._status.coordinator = self._coordinator
         stack.push_async_callback(self._coordinator.close)
@@ -410,7 +427,7 @@ class Peer:
 
     async def _join_members(self) -> None:
         members = self.coordinator.members
-        await verify_membership(self.me, members, self.pool, timeout=self._timeout)
+        await verify_membership(self.me, members, self.pool, join=self.join, timeout=self._timeout)
         scope = self._role.scope if self._role is not None else WorkerScope(task="")
         info = MemberInfo(
             name=self.me.name,
@@ -426,7 +443,7 @@ class Peer:
             storage=self.storage.identity if self.storage and self._durable else None,
             placement_group=self.config.cluster.placement_group,
         )
-        await register(info, members)
+        await register(info, members, session_timeout=self.coordinator.session.timeout)
 
     async def _follow_map(self, stored: StoredMap, group: asyncio.TaskGroup) -> None:
         """Watch the coordinator, and apply each newer cluster map to this peer's components."""

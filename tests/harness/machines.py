@@ -42,12 +42,36 @@ def two_machines(hidden: Path) -> Iterator[tuple[list[str], list[str]]]:
             yield near, far
 
 
-@contextlib.contextmanager
-def behind_nat(near: Sequence[str], router: Sequence[str]) -> Iterator[list[str]]:
-    """Yield the prefix of a third machine, which ``near`` cannot connect to; see `two_machines`."""
+def without_dns(machine: Sequence[str], name: str, directory: Path) -> list[str]:
+    """Return the prefix of ``machine`` with this host name, which resolves to 127.0.1.1 as on Debian.
+
+    The machine knows no other machine's name. Its hosts file is written to ``directory``.
+    """
+    hosts = directory / f"hosts-{name}"
+    hosts.write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
+    script = f'hostname {name} && mount --bind {shlex.quote(str(hosts))} /etc/hosts && exec "$@"'
+    return [*machine, "unshare", "--uts", "--mount", "sh", "-c", script, "sh"]
+
+
+def add_firewall(machine: Sequence[str], rule: str) -> None:
+    """Apply an nftables rule to the packets that arrive from other machines, or skip the test."""
+    chain = f"chain in {{ type filter hook input priority 0; iif != lo {rule}; }}"
+    table = f"table inet wall {{ {chain}; }}"
+    if subprocess.run([*machine, _nft(), table], check=False).returncode:
+        pytest.skip("NO NETWORK OF ONE'S OWN: the kernel has no nftables for this user")
+
+
+def _nft() -> str:
     nft = shutil.which("nft", path=f"{os.environ['PATH']}:/usr/sbin")
     if nft is None:
         pytest.skip("NO NFTABLES: `nft` is not installed")
+    return nft
+
+
+@contextlib.contextmanager
+def behind_nat(near: Sequence[str], router: Sequence[str]) -> Iterator[list[str]]:
+    """Yield the prefix of a third machine, which ``near`` cannot connect to; see `two_machines`."""
+    nft = _nft()
     with _hold([*router, "unshare", "--net"], "true") as pid:
         inside = [router[0], f"--target={pid}", *router[2:]]
         for prefix, script in (

@@ -58,7 +58,7 @@ class DriverLink:
         deadline, problem = self._loop.time() + cluster.timeout, ""
         while True:
             for member in [m for m in peer.coordinator.members.current.values() if m.driver]:
-                # A driver that hosts the coordinator may advertise a name that is unknown here.
+                # A driver that hosts the coordinator may advertise an address of another network.
                 hosts = peer.join is not None and member.name == "launcher"
                 self._address = peer.join if hosts and peer.join else member.address
                 try:

@@ -29,6 +29,7 @@ class Membership(NamedTuple):
         join: The coordinator's address; None for the configured ZooKeeper.
         run: The run's name; None for any run of a script.
         lifeline: The file descriptor of the launcher's pipe, if any.
+        by_hand: True if a user started the worker, and so may start its coordinator later.
     """
 
     config: PeerConfig
@@ -37,6 +38,7 @@ class Membership(NamedTuple):
     join: str | None
     run: str | None = None
     lifeline: int | None = None
+    by_hand: bool = False
 
 
 def find_membership(
@@ -75,7 +77,7 @@ def find_membership(
     protected = secret or config.cluster.insecure or config.cluster.tls.enabled
     if protected and is_loopback(config.cluster.host) and not is_loopback(host):
         config = listening_toward(config, join_address(host, 1) if join is None else join)
-    return Membership(config, me, secret, join, run, lifeline)
+    return Membership(config, me, secret, join, run, lifeline, by_hand=info is None)
 
 
 def _in_cluster(config: PeerConfig, name: str) -> PeerConfig:

@@ -218,10 +218,18 @@ class WorkerPeer:
                 self._dismiss(ScriptEnd(1, f"its peer failed: {error!r}"))
 
     async def _serve(self) -> None:
-        config, me, secret, join, run, lifeline = self._membership
+        config, me, secret, join, run, lifeline, by_hand = self._membership
         self._loop, self._role = asyncio.get_running_loop(), _ScriptRole(self._pending, run)
         # This peer must never become the leader, because the script may hold the GIL for seconds.
-        peer = Peer(config, me, secret, role=self._role, join=join, candidate=False)
+        peer = Peer(
+            config,
+            me,
+            secret,
+            role=self._role,
+            join=join,
+            candidate=False,
+            waits_for_coordinator=by_hand,
+        )
         gone = ScriptEnd(TryAgain.exit_code, "the launcher exited")
         try:
             async with asyncio.TaskGroup() as group:

@@ -20,6 +20,7 @@ async def open_store(
     join: str | None,
     network: Network,
     *,
+    timeout: float,
     create_chroot: bool = True,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
@@ -29,11 +30,12 @@ async def open_store(
         cluster: Timeouts and the ZooKeeper configuration.
         join: host:port of the peer that hosts the store, or None to use ZooKeeper.
         network: Transport used to reach ``join``.
+        timeout: Seconds to keep trying to connect.
         create_chroot: Create the ZooKeeper chroot path if it is missing.
         clock: Monotonic time source, in seconds.
 
     Raises:
-        NotReady: The store is unreachable for ``cluster.timeout``, or rejects this peer.
+        NotReady: The store is unreachable for ``timeout`` seconds, or rejects this peer.
         AuthenticationFailed: The secret or the ZooKeeper credentials were rejected.
     """
     try:
@@ -42,14 +44,10 @@ async def open_store(
             from paramserver.cluster.coordination.store.ensemble import open_zookeeper
 
             return await open_zookeeper(
-                cluster, timeout=cluster.timeout, create_chroot=create_chroot, clock=clock
+                cluster, timeout=timeout, create_chroot=create_chroot, clock=clock
             )
         return await open_remote(
-            join,
-            network,
-            session_timeout=cluster.session_timeout,
-            timeout=cluster.timeout,
-            clock=clock,
+            join, network, session_timeout=cluster.session_timeout, timeout=timeout, clock=clock
         )
     except Unavailable as error:
         raise NotReady(str(error)) from error
@@ -68,7 +66,9 @@ async def connect_observer(
         AuthenticationFailed: The secret or the ZooKeeper credentials were rejected.
     """
     try:
-        store = await open_store(cluster, join, network, create_chroot=False)
+        store = await open_store(
+            cluster, join, network, timeout=cluster.timeout, create_chroot=False
+        )
         coordinator = Coordinator(store, cluster=cluster.name, generation=cluster.generation)
         try:
             if not await coordinator.records.exist():

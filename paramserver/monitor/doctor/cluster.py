@@ -14,12 +14,12 @@ from paramserver.base import (
     new_identity,
     pluralize,
 )
-from paramserver.cluster import MemberInfo, announced_address, connect_observer
+from paramserver.cluster import MemberInfo, advertised_host, connect_observer
 from paramserver.cluster.messages import GetHealth
 from paramserver.config import ClusterConfig, is_loopback, split_address
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
 from paramserver.monitor.doctor.findings import Findings
-from paramserver.monitor.doctor.messages import DialBack, DialBackReply
+from paramserver.monitor.doctor.messages import BytesRequest, DialBack, DialBackReply
 from paramserver.rpc import (
     ConnectionPool,
     Identity,
@@ -33,19 +33,23 @@ from paramserver.rpc import (
 )
 
 MAX_CONCURRENT_TESTS = 32
+LARGE_MESSAGE_BYTES = 32 << 10
+"""The size of a message that fills several packets, even with jumbo frames."""
 
 
 class _Result(NamedTuple):
     """The result of testing the connections to and from one member.
 
     ``error`` says why this machine cannot reach the member. Otherwise ``back`` describes the member's
-    attempt to connect back, or ``refusal`` says why it made none.
+    attempt to connect back, or ``refusal`` says why it made none. ``loses_large`` is True if a large
+    message was lost, although a small one arrived after it.
     """
 
     member: MemberInfo
     error: str | None = None
     back: DialBackReply | None = None
     refusal: str | None = None
+    loses_large: bool = False
 
     @property
     def same_host(self) -> bool:
@@ -85,24 +89,27 @@ async def check_cluster(
     async with contextlib.AsyncExitStack() as stack:
         pool = ConnectionPool(network)
         stack.push_async_callback(pool.close)
-        address, listener = await _listen(findings, network, cluster, members)
+        name, port, listener = await _listen(findings, network, cluster, join, members)
         stack.push_async_callback(listener.close, PROBE_TIMEOUT)
-        name, port = split_address(address)
         request, limit = DialBack(port, name), asyncio.Semaphore(MAX_CONCURRENT_TESTS)
         results = await asyncio.gather(*(_test(pool, one, request, limit) for one in members))
         _report_connections(findings, results, port)
-        _report_name(findings, results, name, chosen=not is_loopback(cluster.host))
+        _report_name(findings, results, name)
         findings.heading("Health")
         await _report_health(findings, pool, [one.member for one in results if one.error is None])
     return findings.end()
 
 
 async def _listen(
-    findings: Findings, network: Network, cluster: ClusterConfig, members: Sequence[MemberInfo]
-) -> tuple[str, Listener]:
+    findings: Findings,
+    network: Network,
+    cluster: ClusterConfig,
+    join: str | None,
+    members: Sequence[MemberInfo],
+) -> tuple[str, int, Listener]:
     """Open a test listener where a peer on this machine would listen, for members to dial.
 
-    The result is the address that such a peer would advertise, and the listener.
+    The result is the host and the port that such a peer would advertise, and the listener.
     """
 
     def refuse(request: Request[object]) -> Response:
@@ -116,7 +123,8 @@ async def _listen(
     except AddressInUse:
         findings.note(f"port {cluster.port} is in use: testing another one")
         bound, listener = await network.listen(host, 0, refuse, ReceiveBudget())
-    return announced_address(bound, host, cluster.advertise), listener
+    name = await advertised_host(cluster.model_copy(update={"host": host}), join)
+    return name, split_address(bound)[1], listener
 
 
 async def _test(
@@ -129,11 +137,24 @@ async def _test(
             return _Result(member, str(error))
         if (remote.name, remote.incarnation) != member.id:
             return _Result(member, f"{member.address} leads to another peer, {remote.name}")
+        loses_large = not await _exchanges_large_message(pool, member.address)
         try:
             back = await pool.request(member.address, request, timeout=3 * DIAL_BACK_TIMEOUT)
         except ParamserverError as error:
             return _Result(member, refusal=str(error))
-        return _Result(member, back=back)
+        return _Result(member, back=back, loses_large=loses_large)
+
+
+async def _exchanges_large_message(pool: ConnectionPool, address: str) -> bool:
+    """Send a large message both ways. If it stalls, only the pool's bulk connection is blocked."""
+    body = memoryview(bytearray(LARGE_MESSAGE_BYTES))
+    try:
+        await pool.request(
+            address, BytesRequest(len(body)), [body], into=[body], timeout=DIAL_BACK_TIMEOUT
+        )
+    except ParamserverError:
+        return False
+    return True
 
 
 def _report_connections(findings: Findings, results: Sequence[_Result], port: int) -> None:
@@ -145,10 +166,10 @@ def _report_connections(findings: Findings, results: Sequence[_Result], port: in
             back = "ok" if result.back.connected else "same host" if result.same_host else "FAILED"
         if back == "FAILED":
             blocked.append(result)
-        forth = "ok" if result.error is None else "FAILED"
+        forth = "ok" if result.error is None and not result.loses_large else "FAILED"
         rows.append([result.member.name, result.member.address, forth, back])
     findings.table(rows, "<<<<")
-    for member, error, _, refusal in results:
+    for member, error, _, refusal, _ in results:
         if refusal is not None:
             findings.problem(f"{member.name} could not be asked to connect back: {refusal}")
         elif error is not None and "shard" in member.roles:
@@ -159,6 +180,12 @@ def _report_connections(findings: Findings, results: Sequence[_Result], port: in
             )
         elif error is not None:
             findings.note(f"{member.name} holds no slices, so this machine need not reach it")
+    if lossy := [result.member.name for result in results if result.loses_large]:
+        findings.problem(
+            f"small messages reach {', '.join(lossy)}, but large ones are lost: the network "
+            "probably drops packets that are as large as the interface's MTU",
+            "Lower the MTU on both machines (`ip link set DEVICE mtu 1280`), or let ICMP through.",
+        )
     if blocked:
         assert blocked[0].back is not None
         findings.problem(
@@ -168,24 +195,15 @@ def _report_connections(findings: Findings, results: Sequence[_Result], port: in
         )
 
 
-def _report_name(
-    findings: Findings, results: Sequence[_Result], name: str, *, chosen: bool
-) -> None:
-    """Report the peers that do not resolve the host name ``name`` to this machine.
-
-    A name that does not resolve at all is a problem if the user has ``chosen`` it, and otherwise a
-    note.
-    """
+def _report_name(findings: Findings, results: Sequence[_Result], name: str) -> None:
+    """Report the peers for which the advertised host ``name`` is not this machine."""
     lookups = {r.member.name: r.back.resolves for r in results if r.back and not r.same_host}
     if unknown := [peer for peer, found in lookups.items() if found == "nothing"]:
         text = f"{', '.join(unknown)} cannot resolve {name}, which a shard here would advertise"
-        if chosen:
-            findings.problem(text, "Listen on an IP address, or set cluster.advertise.")
-        else:
-            findings.note(f"{text}: let it listen on an IP address, or set cluster.advertise")
+        findings.problem(text, "Listen on an IP address, or set cluster.advertise.")
     if elsewhere := [peer for peer, found in lookups.items() if found == "other"]:
         findings.note(
-            f"for {', '.join(elsewhere)}, the name {name} that a shard here would advertise is not "
+            f"for {', '.join(elsewhere)}, the host {name} that a shard here would advertise is not "
             "the address that was tested"
         )
 

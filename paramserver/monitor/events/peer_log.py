@@ -163,7 +163,7 @@ class RunLog:
             removed, outcome = removed or run["phase"] == "finished", _format_outcome(run)
             idle = not run["workers"] and not removed
             if self._no_workers.changed(idle, self._clock()) and idle:
-                self._write(f"run {name} has no workers: waiting for one")
+                self._write(f"run {name} is waiting for {run.get('waits_for') or 'a worker'}")
         if removed:
             self._ended = True
             self._lines.flush()

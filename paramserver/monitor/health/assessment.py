@@ -223,7 +223,7 @@ class _Assessment:
     def _explain_shortfall(self, chain: Chain) -> tuple[str, tuple[str, ...]] | None:
         """Explain why a chain has too few replicas, and name the peers that are the cause.
 
-        Return None if a run started this cluster and asked for so few shards.
+        Return None if no shard was lost, and whoever started the cluster accepts so few shards.
         """
         view, joining = self._view, chain.joining
         if failed := [member for member in chain.members if not self._is_live(member)]:
@@ -243,8 +243,8 @@ class _Assessment:
         shards = f"the cluster has {pluralize(len(self._shards), 'shard')}"
         if gone := [member.name for member in view.map.members if member.name not in view.present]:
             return f"{_names(gone)} left and {shards}: start another", tuple(gone)
-        if any(report.owns_cluster for report in self._evidence.reports.values()):
-            return None  # it has the shards that the run asked for
+        if any(report.accepts_few_shards for report in self._evidence.reports.values()):
+            return None
         return f"{shards}: start another, or lower cluster.replicas", ()
 
 

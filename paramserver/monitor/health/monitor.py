@@ -64,7 +64,7 @@ class HealthMonitor:
         unreachable: Returns the addresses that this peer keeps failing to connect to.
         transfers: The times of this peer's pushes, pulls and replication.
         clock: Returns monotonic seconds.
-        owns_cluster: True for a driver that hosts the coordinator.
+        accepts_few_shards: See `PeerHealth`.
 
     Attributes:
         handlers: The request handlers by message type.
@@ -79,7 +79,7 @@ class HealthMonitor:
     unreachable: Callable[[], list[str]]
     transfers: TransferTimes
     clock: Clock
-    owns_cluster: bool
+    accepts_few_shards: bool
 
     def __post_init__(self) -> None:
         self._coordinator: Coordinator | None = None
@@ -88,7 +88,7 @@ class HealthMonitor:
         self._leaderless_since: float | None = None
         self._logged: list[Problem] = []
         self.sources: list[Callable[[], list[Problem]]] = []
-        self.own = PeerHealth([], [], {}, self.owns_cluster)
+        self.own = PeerHealth([], [], {}, self.accepts_few_shards)
         self.handlers = collect_handlers(self)
 
     @handles(GetHealth)
@@ -171,7 +171,7 @@ class HealthMonitor:
             self.unreachable(),
             merge_problems(problems),
             checkpoints,
-            self.owns_cluster,
+            self.accepts_few_shards,
             self._own_rows(),
             self.transfers.averages(self.clock()),
         )

@@ -17,7 +17,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from paramserver.base import cancel_and_wait
+from paramserver.base import cancel_and_wait, reachable_address
 from paramserver.config import join_address
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status.document import Status
@@ -102,7 +102,7 @@ class StatusServer:
             host: Address to bind. A host name is bound at its first address only, so that there is
                 a single port to advertise.
             port: Port to bind, or 0 for any free port.
-            advertise: Name under which other machines reach this one; the host name by default. It
+            advertise: The host at which other machines reach this one; by default an IP address. It
                 replaces a wildcard `host` in the returned address.
             token: If given, every request for the status must present it; the probes need none.
 
@@ -118,11 +118,12 @@ class StatusServer:
         self._cleanup.callback(listener.close)
         # Accepted connections inherit the buffer size.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
-        name = advertise or socket.gethostname()
         bound, bound_port = listener.getsockname()[:2]
-        wildcard = ipaddress.ip_address(bound).is_unspecified
-        self.address = join_address(name if wildcard else bound, bound_port)
-        self._accepting = asyncio.create_task(self._accept(listener, (host, name), token))
+        if ipaddress.ip_address(bound).is_unspecified:
+            bound = advertise or await asyncio.to_thread(reachable_address, (), listener.family)
+        self.address = join_address(bound, bound_port)
+        names = host, socket.gethostname(), advertise or host
+        self._accepting = asyncio.create_task(self._accept(listener, names, token))
         return self.address
 
     async def _accept(

@@ -24,7 +24,7 @@ MAX_LINES = 16
 
 
 def format_status(status: Status, coordinator: str | None) -> list[str]:
-    """Return the output of ``paramserver status``; a peer at ``coordinator`` is marked as its host."""
+    """Return the output of ``paramserver status``; ``coordinator`` names the peer that hosts it."""
     members, tables = status["members"].values(), status["map"]["tables"]
     multi_host = not all(is_local(member.address) for member in members)
     rows = [
@@ -101,7 +101,7 @@ def _duties(
         f"shard ({held or 'no slices'})": is_shard,
         f"placement group {member.placement_group}": is_shard and member.placement_group,
         f"worker ({member.device or 'unknown device'})": "worker" in member.roles,
-        "coordinator": member.address == coordinator,
+        "coordinator": member.name == coordinator,
         "driver": member.driver,
         "draining": member.leaving,
     }

@@ -77,11 +77,12 @@ async def connect(
             connection.address = address
             await asyncio.shield(connection.opened)
     except TimeoutError:
-        if connection is not None:
+        check = "that the peer is running and that no firewall blocks it"
+        if connection is not None:  # the small packets that open a connection have arrived
             connection.abort()
+            check = "that the peer is not frozen, and that the MTU is not too large for the network"
         raise Unreachable(
-            f"cannot reach {address}: no response within {timeout:.1f} s; check that the peer is "
-            "running and that no firewall blocks it"
+            f"cannot reach {address}: no response within {timeout:.1f} s; check {check}"
         ) from None
     except OSError as error:
         raise Unreachable(

@@ -25,6 +25,8 @@ MAX_EVICTION_RECORDS = 1024
 """Number of evicted incarnations to remember; older ones have long since exited."""
 GRACEFUL_EXIT = "graceful shutdown"
 """The eviction reason recorded for a worker that left voluntarily."""
+NO_CONTACT = "none has reached the run's scheduler"
+"""The cause in the error of a run that never heard from a worker. The driver may know more."""
 
 
 MAX_ACTIVITY_CHARS = 200
@@ -270,7 +272,7 @@ class Workers:
         reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
         waited = self._join_deadline - self.empty_since
         return (
-            f"no worker for {waited:.0f} s ({reasons or 'none ever joined'}): "
+            f"no worker for {waited:.0f} s ({reasons or NO_CONTACT}): "
             f"{self._remedy}, or raise cluster.recovery_timeout"
         )
 

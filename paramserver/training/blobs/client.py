@@ -19,7 +19,7 @@ from paramserver.base import (
 )
 from paramserver.config import RunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
-from paramserver.rpc import ConnectionPool
+from paramserver.rpc import ConnectionPool, is_local
 from paramserver.training.blobs.messages import (
     CHUNK_SIZE,
     Chunk,
@@ -181,7 +181,9 @@ class BlobClient:
                 )
             except ParamserverError as error:
                 if self._direct:
-                    log.info("fetching data through the scheduler's peer: %s", error)
+                    # A driver listens on loopback by default, which is not a fault.
+                    why = "the driver has no open port" if is_local(address) else error
+                    log.info("fetching data through the scheduler's peer: %s", why)
                 self._direct, address = False, None
         try:
             return await self.pool.request(

@@ -31,7 +31,13 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.scheduler import EVAL_RANGE_SIZE, RunDocument, epoch_ends, microbatches_setting
+from paramserver.scheduler import (
+    EVAL_RANGE_SIZE,
+    NO_CONTACT,
+    RunDocument,
+    epoch_ends,
+    microbatches_setting,
+)
 from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
@@ -202,6 +208,8 @@ class Driver:
 
     async def _finish(self, result: Result, state: RunDocument, saver: RunSaver) -> None:
         """Complete the result of a finished run, and save the best weights that it left."""
+        if result.error is not None and NO_CONTACT in result.error:
+            result.error = self._explain_no_contact() or result.error
         if self._solver is not None:
             result.objective, result.loss, reason = self._solver.outcome
             result.stopped_because = result.stopped_because or reason
@@ -220,6 +228,18 @@ class Driver:
             result.checkpoint = str(directory) if directory is not None else None
         if result.checkpoint is not None:
             await saver.release_storage(Path(result.checkpoint))
+
+    def _explain_no_contact(self) -> str | None:
+        """Name a worker that is in the cluster although the scheduler never heard from it, if any."""
+        spec, members = self._spec, self._peer.coordinator.members.current
+        workers = sorted(name for name in members if members[name].serves(spec.name, spec.task))
+        if not workers or (scheduler := self._peer.view.map.scheduler(spec.name)) is None:
+            return None
+        return (
+            f"worker {workers[0]} has joined the cluster, but did not reach the run's scheduler at "
+            f"{scheduler.address} within {spec.recovery_timeout:g} s: on that worker's machine, "
+            "test the network with `paramserver doctor --join` (or --zookeeper)"
+        )
 
     def _can_resume(self, result: Result) -> bool:
         """Return True if a failed run should get a final checkpoint, so that it can be resumed.

@@ -226,7 +226,7 @@ class Reporter:
                 downloads make progress. Other traffic of its peer would hide a hung device.
         """
         delay = interval = self.spec.heartbeat_interval
-        progress = transferred()
+        progress, warned = transferred(), False
         while True:
             await asyncio.sleep(delay)
             transferring, progress = transferred() > progress, transferred()
@@ -236,6 +236,11 @@ class Reporter:
                 )
                 delay = interval
             except (RequestFailed, NotReady) as error:
+                if not warned and self.seconds_since_reply > self.spec.timeout:
+                    warned = True
+                    log.warning(
+                        "no contact with the scheduler of run %s: %s", self.spec.name, error
+                    )
                 log.debug("heartbeat failed: %s", error)
                 delay = min(MIN_RETRY_DELAY, interval)
             except ParamserverError as error:

@@ -40,7 +40,10 @@ async def raw_store(host: Peer) -> AsyncIterator[CoordinationStore]:
     cluster = host.config.cluster
     join = host.address if cluster.zookeeper.address is None else None
     store = await open_store(
-        cluster, join, TcpNetwork(Identity(cluster.name, "intruder", 1), SECRET)
+        cluster,
+        join,
+        TcpNetwork(Identity(cluster.name, "intruder", 1), SECRET),
+        timeout=cluster.timeout,
     )
     try:
         yield store

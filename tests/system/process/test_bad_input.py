@@ -121,6 +121,7 @@ def test_unreachable_join_address_is_reported(tmp_path: Path) -> None:
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         line = fails(
             *(3, "worker", "--join", address, "--device", "numpy", "--set", "cluster.timeout=2"),
+            *("--set", "cluster.recovery_timeout=2"),
             cwd=tmp_path,
         )
     assert address in line
@@ -154,6 +155,15 @@ def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
         assert running.process.poll() is None
         running.process.terminate()
         running.process.wait(60)
+
+
+@pytest.mark.parametrize("command", ["train digits --peers 3", "start --embedded"])
+def test_too_low_a_limit_of_open_files_is_named_at_the_start(tmp_path: Path, command: str) -> None:
+    few = ("prlimit", "--nofile=48")
+    with Running("paramserver", *command.split(), cwd=tmp_path, prefix=few) as running:
+        assert running.process.wait(60) == 3
+        assert "the limit of open files is 48" in running.stderr.splitlines()[-1]
+        assert "Traceback" not in running.stderr
 
 
 def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:

@@ -142,7 +142,8 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
         words = line.replace("%l-%i", "b-1").replace("/etc/paramserver/peer.toml", "own.toml")
         own = tmp_path / "own.toml"
         own.write_text('[cluster]\nname = "lab"\n[cluster.zookeeper]\naddress = "127.0.0.1:1"\n')
-        quick = ("--set", "cluster.timeout=0.5", "--set", "device.select=numpy")
+        keys = ("cluster.timeout=0.5", "cluster.recovery_timeout=0.5", "device.select=numpy")
+        quick = [f"--set={key}" for key in keys]
         done = run("paramserver", command, *words.split(), *quick, cwd=tmp_path)
         assert done.returncode == 3, command
         assert "ZooKeeper 127.0.0.1:1" in done.stderr

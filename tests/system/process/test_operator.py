@@ -55,7 +55,8 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
 
 
 def test_peer_reports_waiting_for_the_coordinator(tmp_path: Path) -> None:
-    join = ("--join", "127.0.0.1:1", "--set", "cluster.timeout=1", "--roles", "none")
+    quick = ("--set", "cluster.timeout=0.5", "--set", "cluster.recovery_timeout=1")
+    join = ("--join", "127.0.0.1:1", *quick, "--roles", "none")
     with Running("paramserver", "start", *join, cwd=tmp_path) as peer:
         assert peer.process.wait(60) == 3
         first, last = peer.stderr.splitlines()

@@ -180,7 +180,8 @@ def test_an_address_that_others_cannot_reach_is_warned_of(tmp_path: Path, zookee
 def test_unreachable_zookeeper_gives_a_one_line_error(
     tmp_path: Path, command: tuple[str, str]
 ) -> None:
-    arguments = ("--zookeeper", "127.0.0.1:1", "--set", "cluster.timeout=1")
+    quick = ("--set", "cluster.timeout=1", "--set", "cluster.recovery_timeout=1")
+    arguments = ("--zookeeper", "127.0.0.1:1", *quick)
     numpy = ("--set", "device.select=numpy")
     done = run(*command, *arguments, *numpy, cwd=tmp_path)
     assert done.returncode == 3

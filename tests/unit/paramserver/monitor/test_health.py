@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paramserver.base.identity import ChainOwner
+import pytest
+
+from paramserver.base.identity import ChainOwner, new_identity
 from paramserver.base.timing import PROBLEM_GRACE
+from paramserver.cli.options import PeerOptions, without_zookeeper
 from paramserver.cluster.leader.failover import repair_chains
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
@@ -17,6 +20,7 @@ from paramserver.monitor.health.assessment import (
     HealthTracker,
     merge_problems,
 )
+from paramserver.peer.peer import Peer
 from tests.unit.paramserver.cluster.leader.test_decisions import member, present
 
 
@@ -34,14 +38,24 @@ def messages(evidence: Evidence) -> list[str]:
     return [problem["message"] for problem in tracker.assess(evidence, PROBLEM_GRACE)]
 
 
-def test_one_shard_is_too_few_unless_a_run_asked_for_it() -> None:
+def test_one_shard_is_too_few_unless_the_host_accepts_that() -> None:
     evidence = Evidence(view_of(*"tuvwx", driver=""), "a")
     assert messages(evidence) == [
         "table t, table u, table v and 2 more: only 1 of 2 replicas, because the cluster has "
         "1 shard: start another, or lower cluster.replicas"
     ]
-    owner = PeerHealth([], [], {}, owns_cluster=True)
+    owner = PeerHealth([], [], {}, accepts_few_shards=True)
     assert messages(replace(evidence, reports={"driver": owner})) == []
+
+
+@pytest.mark.parametrize(("keys", "accepts"), [({}, True), ({"replicas": 2}, False)])
+def test_coordinator_accepts_few_shards_unless_replicas_are_set(
+    keys: dict[str, int], accepts: bool
+) -> None:
+    sets = [f"cluster.{key}={value}" for key, value in keys.items()]
+    config = without_zookeeper(PeerOptions(set_=sets).load())
+    assert Peer(config, new_identity("a"), b"").health.own.accepts_few_shards == accepts
+    assert not Peer(config, new_identity("b"), b"", join="a:1").health.own.accepts_few_shards
 
 
 def test_slow_copy_failing_copy_and_blocked_copy_are_told_apart() -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paramserver.base import local_address, pluralize
+from paramserver.base import pluralize, reachable_address
 from paramserver.config import is_loopback
 from paramserver.errors import NotReady
 from paramserver.peer.launch.launcher import LaunchJob
@@ -86,10 +84,6 @@ def driver_address(nodes: Sequence[SlurmNode]) -> str:
 
     A login node's own name often belongs to its public interface, which the nodes cannot reach.
     """
-    found = []
-    for node in nodes[:MAX_LOOKUPS]:
-        with contextlib.suppress(OSError):  # a cloud node has no address while it is powered down
-            found.append(local_address(node.address))
-            if not is_loopback(found[-1]):  # loopback may only mean that this is that node
-                return found[-1]
-    return found[0] if len(found) == len(nodes[:MAX_LOOKUPS]) > 0 else socket.gethostname()
+    if all(is_loopback(node.address) for node in nodes):  # this machine is the whole cluster
+        return "127.0.0.1"
+    return reachable_address([node.address for node in nodes[:MAX_LOOKUPS]])

@@ -116,7 +116,7 @@ def test_run_is_logged_from_start_to_end() -> None:
     for kind in ("straggling", "recovered", "evicted"):
         journal.append(notice(kind, f"worker-1 {kind}"))
         assert read(run(*journal)) == [f"worker-1 {kind}"]
-    assert read(run(*journal, workers={})) == ["run digits-1 has no workers: waiting for one"]
+    assert read(run(*journal, workers={})) == ["run digits-1 is waiting for a worker"]
     assert read(run(*journal, epoch(5), epoch(6), phase="finished", status="done", epochs=6)) == [
         "epoch 5/6  step 5  loss 0.2000  5.0 s",
         "epoch 6/6  step 6  loss 0.1667  6.0 s",

@@ -22,6 +22,7 @@ from prometheus_client.openmetrics.parser import (
 from prometheus_client.parser import text_string_to_metric_families
 from yarl import URL
 
+from paramserver.base.hosts import reachable_address
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status import server as server_module
 from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
@@ -230,12 +231,12 @@ async def test_loopback_hosts_are_allowed_on_any_port(client: ClientSession, hos
 
 
 @pytest.mark.parametrize("advertise", ["b.example", None])
-async def test_wildcard_host_advertises_the_machine_name(advertise: str | None) -> None:
+async def test_wildcard_host_advertises_a_reachable_address(advertise: str | None) -> None:
     server = StatusServer(dict, lambda: ("ok", "ok"))
     address = await server.start("0.0.0.0", 0, advertise)
     name, port = address.split(":")
     try:
-        assert name == (advertise or socket.gethostname())
+        assert name == (advertise or reachable_address())
         async with (
             ClientSession(f"http://127.0.0.1:{port}") as client,
             client.get("/metrics", headers={"Host": address}) as response,

@@ -28,7 +28,7 @@ def lines_of(*peers: MemberInfo, run: Any = None, tables: Any = None, **changes:
         "lab", ClusterMap(), peers or [peer("a")], GetHealthReply([], {}, {})
     )
     status["runs"], status["map"]["tables"] = [{"state": run}] if run else [], tables or {}
-    return format_status(status | changes, "c:1")
+    return format_status(status | changes, "launcher")
 
 
 def test_peers_and_progress_are_formatted() -> None:
