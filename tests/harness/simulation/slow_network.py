@@ -23,7 +23,7 @@ from paramserver.base.arrays import Floats
 from paramserver.client.results import PushResult
 from paramserver.config.spec.run import DilocoSpec, RunSpec
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, shadow_bytes
-from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows
+from paramserver.shard.compression.shadows import NO_SHADOW, Shadow, SliceShadows
 from paramserver.shard.compression.slices import Encoded, SliceCodec
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.messages import RoundRules
@@ -144,6 +144,12 @@ class ShadowChecker:
     def installed(self) -> Iterator[None]:
         """Observe all compressed pulls, also those from a worker's own peer."""
         knows, pull, advance = SliceShadows.knows, SliceShadows.pull, ShadowClient._advance
+        hold, newest = SliceShadows._hold, list[Shadow]()
+
+        def on_hold(shadows: SliceShadows, worker: str, *held: Shadow) -> None:
+            # The new shadow must be caught here: if its worker has left, the same pull frees it again.
+            hold(shadows, worker, *held)
+            newest[:] = shadows._held[worker][-1:]
 
         def on_knows(shadows: SliceShadows, name: int) -> bool:
             self._events["lost shadows"] += not (known := knows(shadows, name))
@@ -153,7 +159,7 @@ class ShadowChecker:
             shadows: SliceShadows, worker: str, old: int, weights: Floats, *rest: Any
         ) -> Any:
             new, payload = pull(shadows, worker, old, weights, *rest)
-            self._record(shadows, old, new, weights)
+            self._record(shadows, old, newest.pop(), weights)
             return new, payload
 
         async def on_advance(client: ShadowClient, indices: Sequence[int], *rest: Any) -> None:
@@ -164,17 +170,16 @@ class ShadowChecker:
                     self._fail(f"{client._worker} and its shard differ on its shadow of {index}")
 
         with (
-            mock.patch.multiple(SliceShadows, knows=on_knows, pull=on_pull),
+            mock.patch.multiple(SliceShadows, knows=on_knows, pull=on_pull, _hold=on_hold),
             mock.patch.object(ShadowClient, "_advance", on_advance),
         ):
             yield
 
-    def _record(self, shadows: SliceShadows, old: int, new: int, weights: Floats) -> None:
-        shadow, index = shadows._shadows[new], shadows._index
-        held = shadow.base
+    def _record(self, shadows: SliceShadows, old: int, shadow: Shadow, weights: Floats) -> None:
+        index, held = shadows._index, shadow.base
         if shadow.payload is not None:
             held = shadows._codec.advance(index, held, shadow.payload)
-        self._recorded[index, new] = held
+        self._recorded[index, shadow.name] = held
         if old != NO_SHADOW:
             before, after = (
                 np.linalg.norm(v - weights) for v in (self._recorded[index, old], held)
