@@ -10,6 +10,7 @@ from typing import NamedTuple
 from paramserver.cluster.coordination.store.interface import ANY, Create, Delete, Set
 from paramserver.cluster.coordination.store.messages import Transact
 from paramserver.errors import StoreError
+from paramserver.scheduler.messages import CheckpointDone
 from tests.harness.simulation.cluster import Cluster, Member
 
 SLOW_DISK = 20.0
@@ -25,6 +26,7 @@ class Fault(NamedTuple):
 
     It affects the peer ``target``; a link fault affects its links to ``other``. A crash that
     ``stalls`` first holds back what the peer sends to a backup, so that the failover undoes a step.
+    With ``after_checkpoint``, ``at`` counts from the run's first checkpoint instead.
     """
 
     kind: str
@@ -33,18 +35,34 @@ class Fault(NamedTuple):
     target: str
     other: str
     stalls: bool = False
+    after_checkpoint: bool = False
 
     def __str__(self) -> str:
         kind = f"stall and {self.kind}" if self.stalls else self.kind
-        return f"{kind} {self.target}/{self.other} at {self.at:.2f} for {self.seconds:.2f} s"
+        start = "checkpoint + " * self.after_checkpoint + f"{self.at:.2f}"
+        return f"{kind} {self.target}/{self.other} at {start} for {self.seconds:.2f} s"
 
 
 async def inject(cluster: Cluster, fault: Fault) -> None:
     """Wait for a fault's start time, inject it, and undo it after its duration."""
+    if fault.after_checkpoint:
+        await _wait_for_checkpoint(cluster)
     await asyncio.sleep(fault.at)
     cluster.record(f"fault: {fault}")
     await _FAULTS[fault.kind](cluster, fault)
     cluster.record(f"fault ended: {fault.kind}")
+
+
+async def _wait_for_checkpoint(cluster: Cluster) -> None:
+    """Wait until a driver reports a checkpoint. The end of the run cancels the wait."""
+    reported = asyncio.Event()
+
+    def on_request(request: object) -> None:
+        if isinstance(request, CheckpointDone):
+            reported.set()
+
+    cluster.fabric.request_hooks.append(on_request)
+    await reported.wait()
 
 
 async def _cut(cluster: Cluster, fault: Fault) -> None:

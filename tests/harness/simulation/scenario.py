@@ -49,6 +49,8 @@ GROUPS_EVERY = 3
 """In one of this many BSP seeds, workers send weights, unused ranges and parameter groups."""
 SHARED_EVERY = 5
 """In one of this many seeds, several runs share the cluster."""
+RESTORE_EVERY = 17
+"""In one of this many seeds, unless it resizes or shares its cluster, the run loses a last replica."""
 ROWS_RATE = 0.2
 """Fraction of the runs that get sparse tables, unless they have a solver or local steps."""
 SMALL_LIMITS_RATE = 0.4
@@ -178,6 +180,8 @@ def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
     """Generate the scenario of a seed; with ``rows``, its run always has sparse tables."""
     rng = Random(seed)
     scenario = generate_dense(rng, seed, plain=rows)
+    if seed % RESTORE_EVERY == RESTORE_EVERY - 1 and not (scenario.resizes or scenario.neighbors):
+        scenario = _with_lost_slices(rng, scenario)
     if scenario.spec.uses_solver or scenario.spec.mode != "gradient":
         return scenario
     return with_rows(rng, scenario) if rng.random() < ROWS_RATE or rows else scenario
@@ -305,6 +309,25 @@ def _with_serial_crashes(rng: Random, scenario: Scenario) -> Scenario:
         lossy=0.0,
         faults=tuple(faults),
         replicas=rng.choice((2, 3)),
+    )
+
+
+def _with_lost_slices(rng: Random, scenario: Scenario) -> Scenario:
+    """Crash a shard without backups after a checkpoint, from which the run must then restart.
+
+    A random crash rarely does this: most spare a replica, or come before the first checkpoint.
+    """
+    at, seconds = rng.uniform(0.0, 1.0), rng.uniform(0.1, 3.0)
+    crash = Fault(
+        "crash", at, seconds, "peer-0", rng.choice(("host", "peer-0")), after_checkpoint=True
+    )
+    return replace(
+        scenario,
+        spec=scenario.spec.model_copy(update={"epochs": 3}),
+        work=MAX_WORK,
+        checkpoint_interval=0.2,
+        faults=(*scenario.faults, crash),
+        replicas=1,
     )
 
 
