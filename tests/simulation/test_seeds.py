@@ -52,6 +52,11 @@ def test_invariants_hold_for_many_more_seeds_with_sparse_tables(first: int) -> N
     assert failures_of(range(first, first + 50), rows=True) == ""
 
 
+def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.harness.simulation.loop.MAX_CALLBACKS", 2000)
+    assert "livelock" in str(simulate(19).failure)
+
+
 def test_invariants_hold_with_compression_and_diloco() -> None:
     results = [simulate(seed, slow_network=True) for seed in SLOW_NETWORK_SEEDS]
     assert {result.seed: result.failure for result in results if result.failure} == {}

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 
 import numpy as np
 
 from paramserver.base.arrays import Floats
+from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.cluster.coordination.store.messages import Transact, TransactReply
+from paramserver.cluster.messages import GetMap, GetMapReply
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.table import RUN_TABLE_SUFFIX
+from paramserver.errors import StepNotOpen
+from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import PullPermit, RequestPull
 from paramserver.shard.messages import Pull, PullReply, PushSums, PushSumsReply
 from paramserver.shard.replication.messages import ReplicateSlices
@@ -23,6 +28,8 @@ from tests.harness.simulation.training import RunOutcome
 REPAIR_TIMEOUT = 2.0
 """Seconds for which the scheduler's chain may lack a replica without a replacement joining."""
 REPAIR_CHECK_INTERVAL = 0.25
+MAX_REJECTED_PUSHES = 1000
+"""How often a worker may push the same step to slices that have not reached it."""
 
 
 class InvariantChecker:
@@ -42,6 +49,7 @@ class InvariantChecker:
         self._next_repair_check = 0.0 if expects_repair else math.inf
         self._repair_deadline = math.inf
         self._pushed_step = 0
+        self._rejected_pushes = Counter[tuple[Process, int]]()
         cluster.fabric.request_hooks.append(self._on_request)
 
     def __repr__(self) -> str:
@@ -50,6 +58,7 @@ class InvariantChecker:
     def _on_request(self, request: object) -> None:
         if isinstance(request, PushSums) and request.table == self._spec.table_name:
             self._pushed_step = max(self._pushed_step, request.step)
+            self._check_early_reply(request)
         elif isinstance(request, ReplicateSlices) and any(
             batch.prev_index is None for batch in request.batches
         ):
@@ -71,6 +80,8 @@ class InvariantChecker:
             self._check_versions(process, request, reply)
         elif isinstance(reply, PushSumsReply) and isinstance(request, PushSums) and reply.closed:
             self._check_recomputable(process, request)
+        elif isinstance(reply, Failure) and isinstance(request, PushSums):
+            self._check_goes_back(client, request, reply)
         elif isinstance(reply, PullPermit) and isinstance(request, RequestPull) and reply.ready:
             if reply.min_step < request.step - self._spec.staleness:
                 self._violations.append(
@@ -149,6 +160,22 @@ class InvariantChecker:
             if table.attempt == 1 and oldest > max(self._pushed_step - 1, 0):
                 self._violations.append(f"{slice_} has no weights before step {oldest}")
 
+    def _check_early_reply(self, request: PushSums) -> None:
+        """Check that the run's last step gets no early reply: no later push could find it undone."""
+        spec = self._spec
+        steps = spec.epochs * math.ceil(spec.examples / spec.batch_size)
+        if request.early and request.step + 1 >= steps:
+            self._violations.append(
+                f"a push of the last step, {request.step}, asks for an early reply"
+            )
+
+    def _check_goes_back(self, client: Process, request: PushSums, reply: Failure) -> None:
+        """Check that a worker recomputes an undone step, instead of repeating the next one forever."""
+        if reply.code == StepNotOpen.__name__:
+            self._rejected_pushes[client, request.step] += 1
+            if self._rejected_pushes[client, request.step] > MAX_REJECTED_PUSHES:
+                self._violations.append(f"{client.name} does not go back: {reply.text}")
+
     def _check_fencing(self, client: Process, request: Transact) -> None:
         """Check that only the leader, the oldest election candidate, writes the cluster map."""
         if self._cluster.writes_map(request):
@@ -156,6 +183,33 @@ class InvariantChecker:
             if leader is None or request.caller.session != leader[1]:
                 self._violations.append(
                     f"{client.name} wrote the cluster map without being the leader"
+                )
+
+
+class MapPollChecker:
+    """Checks that a peer answers a long poll for the cluster map as soon as it has a newer map.
+
+    Every wait has a timeout, so a missed wakeup only delays the cluster. It shows as a poll that
+    returns a newer map at the very instant of its timeout, which random latencies otherwise rule out.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._loop = cluster.fabric.loop
+        self._max_wait = LONG_POLL_FRACTION * cluster.config.cluster.timeout
+        self._deadlines: dict[int, float] = {}  # by the identity of the request
+        cluster.fabric.request_hooks.append(self._on_request)
+
+    def _on_request(self, request: object) -> None:
+        if isinstance(request, GetMap) and request.wait:
+            self._deadlines[id(request)] = self._loop.time() + min(request.wait, self._max_wait)
+
+    def on_reply(self, client: Process, process: Process, request: object, reply: object) -> None:
+        """Check a reply from ``process`` to ``client``."""
+        if isinstance(reply, GetMapReply):
+            deadline = self._deadlines.pop(id(request), None)
+            if reply.document is not None and self._loop.time() == deadline:
+                self._loop.violations.append(
+                    f"{process.name} held back a newer cluster map until the poll timed out"
                 )
 
 

@@ -46,13 +46,16 @@ class Library:
     Args:
         cluster: The simulated cluster, whose host is running.
         keeps_a_replica: True if no fault can destroy all replicas of a slice.
+        needs_backups: True if the table must survive a crash, so that it needs backups from the start.
         sparse: True to use a sparse table.
     """
 
-    def __init__(self, cluster: Cluster, *, keeps_a_replica: bool, sparse: bool = False) -> None:
+    def __init__(
+        self, cluster: Cluster, *, keeps_a_replica: bool, needs_backups: bool, sparse: bool
+    ) -> None:
         assert cluster.host.peer is not None
         self._cluster, self._host = cluster, cluster.host.peer
-        self._keeps_a_replica = keeps_a_replica
+        self._keeps_a_replica, self._needs_backups = keeps_a_replica, needs_backups
         self._sparse = sparse
         config, me = cluster.config.cluster, PeerId("client", FIRST_INCARNATION)
         identity, idle = Identity(config.name, *me, "client"), idle_timeout_for(config.timeout)
@@ -109,6 +112,11 @@ class Library:
             await self._client.drop_table(TABLE)
 
     async def _create(self) -> None:
+        # A table that is created on the first shard to register has no backup until a later shard has
+        # caught up, which delayed messages can put off beyond the crash. A run waits for
+        # `min_shards`, so once the leader has admitted one, it can also replicate this table.
+        while self._needs_backups and not self._host.view.map.runs:
+            await self._host.view.changes.until(lambda: bool(self._host.view.map.runs), 1.0)
         if self._sparse:
             sgd = SparseOptimizer(name="sgd", learning_rate=1.0)
             await self._client.create_sparse_table(

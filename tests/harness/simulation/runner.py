@@ -29,7 +29,7 @@ from tests.harness.simulation.durability import (
     virtual_wall_clock,
 )
 from tests.harness.simulation.faults import TERMINATE, inject
-from tests.harness.simulation.invariants import InvariantChecker, check_final_state
+from tests.harness.simulation.invariants import InvariantChecker, MapPollChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
@@ -39,6 +39,7 @@ from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
 from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
+from tests.harness.simulation.takeovers import checked_takeovers
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
@@ -115,6 +116,7 @@ def simulate(
         _capture_logs(loop, trace),
         small_limits(() if isinstance(scenario, DetachedScenario) else scenario.limits),
         virtual_wall_clock(loop) if storage else nullcontext(),
+        checked_takeovers(loop.violations.append),
         ExitStack() as observers,
     ):
         if slow_network and isinstance(scenario, Scenario):
@@ -202,11 +204,11 @@ async def _run_scenario(
         cluster.storage = MemoryDirectory()
     for member, speed in zip(cluster.members, scenario.speeds, strict=False):
         member.speed = speed
-    checkers: list[InvariantChecker | ReplicaChecker] = [
+    checkers: list[InvariantChecker | MapPollChecker | ReplicaChecker] = [
         InvariantChecker(cluster, one, expects_repair=scenario.keeps_a_replica)
         for one in (spec, *(neighbor.spec for neighbor in scenario.neighbors))
     ]
-    checkers.append(ReplicaChecker(cluster))
+    checkers += MapPollChecker(cluster), ReplicaChecker(cluster)
 
     def on_reply(client: Process, process: Process, request: object, reply: object) -> None:
         for checker in checkers:
@@ -247,8 +249,12 @@ async def _run_scenario(
     library, using = None, None
     if scenario.resizes:
         crashes = any(fault.kind == "crash" for fault in scenario.faults)
-        keeps_a_replica = scenario.keeps_a_replica or not crashes
-        library = Library(cluster, keeps_a_replica=keeps_a_replica, sparse=bool(spec.table.rows))
+        library = Library(
+            cluster,
+            keeps_a_replica=scenario.keeps_a_replica or not crashes,
+            needs_backups=scenario.keeps_a_replica and crashes,
+            sparse=bool(spec.table.rows),
+        )
         context = cluster.host.process.context.copy()
         using = loop.create_task(library.run([*scenario.drains]), context=context)
     limit = RUN_TIMEOUT * (1 + len(others))
