@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.simulation.mutations import MUTATIONS, mutated_sources, run_mutated
+from tests.harness.simulation.mutations import (
+    MUTATIONS,
+    detect,
+    mutated_sources,
+    record_seed,
+    run_mutated,
+)
 
 
 def test_there_are_at_least_fifteen_mutations() -> None:
@@ -19,6 +25,23 @@ def test_mutation_applies_exactly_once_and_compiles(mutation: Path) -> None:
     assert sources
     for file, text in sources.items():
         compile(text, file, "exec")
+
+
+def test_recording_a_seed_changes_nothing_else(tmp_path: Path) -> None:
+    before = 'bug = "A bug."\nrows = true\n'
+    (mutation := tmp_path / "bug.toml").write_text(before)
+    for seed in (7, 12):
+        record_seed(mutation, seed)
+        assert mutation.read_text() == before.replace("rows", f"seed = {seed}\nrows")
+
+
+def test_crash_of_the_simulator_is_neither_a_detection_nor_a_miss(tmp_path: Path) -> None:
+    (mutation := tmp_path / "crash.toml").write_text(
+        'bug = "A crash."\nseed = 7\n[[edits]]\nfile = "tests/harness/simulation/__main__.py"\n'
+        'old = "import json"\nnew = "raise SystemExit(1)"\n'
+    )
+    result = detect(None, 10, mutation)
+    assert (result.seed, result.problem) == (None, "the simulator crashed at seed 7")
 
 
 def test_mutated_copy_is_imported(tmp_path: Path) -> None:

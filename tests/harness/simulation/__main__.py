@@ -7,7 +7,6 @@ import os
 import sys
 from collections import Counter
 from dataclasses import asdict
-from statistics import mean
 from typing import Annotated
 
 import typer
@@ -62,7 +61,7 @@ def simulate(
     if traffic:
         _report_traffic(as_json)
     if mutations:
-        _report_mutations(seed or 0, seeds or SEEDS_PER_MUTATION, jobs, as_json)
+        _report_mutations(seed, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
     completed, failed, events = 0, 0, Counter[str]()
@@ -121,23 +120,22 @@ def _report_traffic(as_json: bool) -> None:
     sys.exit(1 if worst > TOLERANCE else 0)
 
 
-def _report_mutations(first_seed: int, seeds: int, jobs: int, as_json: bool) -> None:
-    """Print how many seeds it took to detect each mutation."""
-    counts: list[int] = []
-    missed = 0
+def _report_mutations(first_seed: int | None, seeds: int, jobs: int, as_json: bool) -> None:
+    """Print the seed that detects each mutation, and exit."""
+    total = detected = 0
     for result in run_mutations(first_seed, seeds, jobs):
-        count = None if result.seed is None else result.seed - first_seed + 1
-        missed += count is None
-        if count is not None:
-            counts.append(count)
+        total += 1
+        detected += result.problem is None
         if as_json:
-            print(json.dumps({**asdict(result), "seeds": count}), flush=True)
+            print(json.dumps(asdict(result)), flush=True)
         else:
-            status = f"detected by seed {result.seed}" if count else f"MISSED by {seeds} seeds"
-            print(f"{result.mutation:33} {status:22} {result.bug}", flush=True)
-    if counts and not as_json:
-        print(f"{len(counts)} detected; seeds needed: mean {mean(counts):.0f}, max {max(counts)}")
-    sys.exit(1 if missed else 0)
+            status = (
+                f"FAILED: {result.problem}" if result.problem else f"detected by seed {result.seed}"
+            )
+            print(f"{result.mutation:35} {status:22} {result.bug}", flush=True)
+    if not as_json:
+        print(f"{detected} of {total} mutations detected")
+    sys.exit(0 if detected == total else 1)
 
 
 if __name__ == "__main__":

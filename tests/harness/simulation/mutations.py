@@ -4,39 +4,55 @@ A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defe
 ``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``. With
 ``durable = true``, the seeds simulate a durable table instead of a run; with ``rows = true``, every
 run has sparse tables; with ``slow-network = true``, compression or DiLoCo.
+
+``seed`` is the seed that last detected the bug. It is tried first, so that a run is short. A change of
+timing can make it miss; `run_mutations` then searches all seeds, and records the new one in the file.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from paramserver.errors import NotReady
+from tests.harness.simulation.runner import simulate
 
 ROOT = Path(__file__).resolve().parents[3]
 MUTATIONS = sorted((ROOT / "tests" / "mutations").glob("*.toml"))
 SOURCE_DIRS = ("paramserver", "nodes", "kernels", "tests")
+KINDS = ("durable", "rows", "slow-network")
+"""The options of the simulator that a mutation can set."""
 
 
 @dataclass(frozen=True, slots=True)
 class MutationResult:
-    """The first seed that detects a mutation and its failure message; None if no seed does."""
+    """The outcome of running seeds against a mutation.
+
+    Attributes:
+        mutation: The mutation's name.
+        bug: Its description.
+        seed: The seed that failed, or None.
+        failure: That seed's failure message.
+        problem: Why the mutation does not count as detected; None if it does.
+    """
 
     mutation: str
     bug: str
     seed: int | None
     failure: str | None
+    problem: str | None
 
 
 def mutated_sources(mutation: Path) -> dict[str, str]:
@@ -57,8 +73,8 @@ def mutated_sources(mutation: Path) -> dict[str, str]:
 
 def run_mutated(mutation: Path, directory: Path, *args: str) -> str:
     """Run Python with ``args`` on a mutated copy of the source in ``directory``; return stdout."""
-    for name in SOURCE_DIRS:
-        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in SOURCE_DIRS:  # with the bytecode, which stays valid except for the edited files
+        shutil.copytree(ROOT / name, directory / name)
     (directory / "tests" / "__init__.py").touch()
     for file, text in mutated_sources(mutation).items():
         (directory / file).write_text(text, "utf-8")
@@ -69,19 +85,58 @@ def run_mutated(mutation: Path, directory: Path, *args: str) -> str:
     ).stdout.decode()
 
 
-def run_mutations(first_seed: int, seeds: int, jobs: int) -> Iterator[MutationResult]:
-    """Run up to ``seeds`` seeds against each mutation, ``jobs`` mutations at a time."""
+def run_mutations(first_seed: int | None, seeds: int, jobs: int) -> Iterator[MutationResult]:
+    """Run seeds against each mutation until one fails, ``jobs`` mutations at a time.
+
+    Args:
+        first_seed: Where the search starts. If None, each mutation's recorded seed is tried before a
+            search from 0, and the seed that detects it is recorded.
+        seeds: The most seeds that a search runs.
+        jobs: The number of parallel processes.
+    """
     with ThreadPoolExecutor(jobs) as pool:
-        yield from pool.map(partial(_detect, first_seed, seeds), MUTATIONS)
+        results = pool.map(partial(detect, first_seed, seeds), MUTATIONS)
+        for mutation, result in zip(MUTATIONS, results, strict=True):
+            if result.seed is None:
+                yield result
+            elif _fails_unmutated(mutation, result.seed):
+                yield replace(result, problem=f"seed {result.seed} also fails without the bug")
+            else:
+                if first_seed is None:
+                    record_seed(mutation, result.seed)
+                yield result
 
 
-def _detect(first_seed: int, seeds: int, mutation: Path) -> MutationResult:
-    """Run seeds against one mutation until a seed fails."""
-    options = f"--seed {first_seed} --seeds {seeds} --jobs 1 --fail-fast --json".split()
+def detect(first_seed: int | None, seeds: int, mutation: Path) -> MutationResult:
+    """Run seeds against one mutation until a seed fails; see `run_mutations`."""
     document = tomllib.loads(mutation.read_text("utf-8"))
-    options += [f"--{kind}" for kind in ("durable", "rows", "slow-network") if document.get(kind)]
-    with TemporaryDirectory(prefix="mutation-") as directory:
-        output = run_mutated(mutation, Path(directory), "-m", "tests.harness.simulation", *options)
-    results: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]
-    failed = next((result for result in results if result.get("failure")), {})
-    return MutationResult(mutation.stem, document["bug"], failed.get("seed"), failed.get("failure"))
+    searches = [(first_seed or 0, seeds)]
+    if first_seed is None and "seed" in document:
+        searches.insert(0, (document["seed"], 1))
+    result = partial(MutationResult, mutation.stem, document["bug"])
+    for first, count in searches:
+        options = f"--seed {first} --seeds {count} --jobs 1 --fail-fast --json".split()
+        options += [f"--{kind}" for kind in KINDS if document.get(kind)]
+        with TemporaryDirectory(prefix="mutation-") as copy:
+            output = run_mutated(mutation, Path(copy), "-m", "tests.harness.simulation", *options)
+        lines: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]
+        if failed := next((line for line in lines if line.get("failure")), None):
+            return result(failed["seed"], failed["failure"], None)
+        if len(lines) < count:  # a crash proves nothing: the mutated source may not even import
+            return result(None, None, f"the simulator crashed at seed {first + len(lines)}")
+    return result(None, None, f"missed by {seeds} seeds")
+
+
+def record_seed(mutation: Path, seed: int) -> None:
+    """Set ``seed`` in a mutation's file, on the line after ``bug``."""
+    text = mutation.read_text("utf-8")
+    updated = re.sub(r"(?m)^(bug = .*\n)(seed = \d+\n)?", rf"\1seed = {seed}\n", text, count=1)
+    if updated != text:
+        mutation.write_text(updated, "utf-8")
+
+
+def _fails_unmutated(mutation: Path, seed: int) -> bool:
+    """Return True if a seed fails on the original source, so that it would detect any mutation."""
+    document = tomllib.loads(mutation.read_text("utf-8"))
+    kinds = {kind.replace("-", "_"): True for kind in KINDS if document.get(kind)}
+    return simulate(seed, **kinds).failure is not None
