@@ -325,7 +325,9 @@ def _number_format(name: str, strings: pa.Array, *, unique: bool) -> Input | Non
 
 def infer_number_format(name: str, strings: pa.Array) -> Input:
     """Return the number format that reads most of the trimmed ``strings``."""
-    suffixes = pc.extract_regex(strings, r"\d\s?(?P<unit>[\pL°][\pL/²³°]{0,11})$").drop_null()
+    # The length is checked separately, because RE2 compiles a counted repetition of \pL very slowly.
+    suffixes = pc.extract_regex(strings, r"\d\s?(?P<unit>[\pL°][\pL/²³°]*)$").drop_null()
+    suffixes = suffixes.filter(pc.less_equal(pc.utf8_length(suffixes.field("unit")), 12))
     units = (
         pc.unique(suffixes.field("unit")).to_pylist() if 2 * len(suffixes) > len(strings) else []
     )
