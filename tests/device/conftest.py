@@ -1,21 +1,26 @@
 import os
 from collections.abc import Generator, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
+from tests.harness.devices import ONE_QUEUE, without_inline_queue
 
 # Restricts the tests to devices whose `software` string contains this.
 DEVICE_FILTER = os.environ.get("TEST_DEVICES", "")
 DEVICES = [info for info in devices() if DEVICE_FILTER in info.software]
 if DEVICE_FILTER and not DEVICES:
     raise pytest.UsageError(f"TEST_DEVICES={DEVICE_FILTER}: no such device among {devices()}")
-OPENCL = [str(info.index) for info in DEVICES]
+# If the first device is PoCL's, the default tier uses it with one queue and the system tier with both.
+OPENCL = [f"{info.index} {ONE_QUEUE}" for info in DEVICES[:1] if info.platform == POCL]
+OPENCL += [str(info.index) for info in DEVICES]
 # The GPU kernels also run on CPU devices, slowly, so they can be tested without a GPU.
 GPU_KERNELS = [f"{info.index} with the kernels for GPUs" for info in DEVICES if info.type == "cpu"]
 OCLGRIND = any(info.platform == "Oclgrind" for info in DEVICES)
@@ -53,8 +58,11 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 def open_selected(select: str) -> Engine:
-    index, _, gpu = select.partition(" ")
-    if gpu:
+    index, _, variant = select.partition(" ")
+    if variant == ONE_QUEUE:
+        with without_inline_queue():
+            return open_engine(index)
+    if variant:
         return OpenCLEngine(replace(select_device(index), type="gpu"))
     return open_engine(select)
 
@@ -76,3 +84,18 @@ def opencl(request: pytest.FixtureRequest) -> Iterator[OpenCLEngine]:
     assert isinstance(engine, OpenCLEngine)
     yield engine
     engine.close()
+
+
+@pytest.fixture(scope="session")
+def with_all_queues(opencl: OpenCLEngine) -> Iterator[OpenCLEngine]:
+    """An engine on the device of `opencl` that has the inline queue, if the driver offers one."""
+    engine = OpenCLEngine(opencl.info)
+    yield engine
+    engine.close()
+
+
+@pytest.fixture(autouse=True)
+def _same_queues(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give the engines that a test opens itself the same queues as the engine that it was given."""
+    with without_inline_queue() if ONE_QUEUE in request.node.name else nullcontext():
+        yield

@@ -1,6 +1,7 @@
 """The codecs' kernels are bit-identical to their references, also where denormals are flushed."""
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any, get_args
 
 import numpy as np
@@ -14,6 +15,7 @@ from paramserver_kernels.opencl import operations
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.operations import HostOperations
 from paramserver_kernels.ops.codecs import PIECE, Launcher, decode, encode
+from tests.harness.devices import without_inline_queue
 
 CODECS = [Codec("bf16"), Codec("int8"), Codec("int4"), Codec("top_k", 0.01), Codec("top_k", 0.5)]
 each_codec = pytest.mark.parametrize("codec", CODECS, ids=lambda c: f"{c.name}-{c.density}")
@@ -22,7 +24,8 @@ LARGEST = np.finfo(np.float32).max
 
 @pytest.fixture(scope="module")
 def launch(opencl: OpenCLEngine) -> Launcher:
-    return HostOperations(opencl.info)
+    with without_inline_queue() if opencl.device.inline is None else nullcontext():
+        return HostOperations(opencl.info)
 
 
 def inputs(rng: np.random.Generator, size: int) -> Iterator[np.ndarray]:

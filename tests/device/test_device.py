@@ -11,11 +11,11 @@ from paramserver_kernels.ops import vectors
 
 
 @pytest.fixture
-def inline(opencl: OpenCLEngine) -> OpenCLEngine:
-    if opencl.device.inline is None:
-        pytest.skip(f"{opencl.info.platform} has no inline device")
-    opencl.wait()
-    return opencl
+def inline(with_all_queues: OpenCLEngine) -> OpenCLEngine:
+    if with_all_queues.device.inline is None:
+        pytest.skip(f"{with_all_queues.info.platform} has no inline device")
+    with_all_queues.wait()
+    return with_all_queues
 
 
 def filled(engine: OpenCLEngine, size: int, value: float) -> Array:

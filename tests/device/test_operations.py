@@ -1,6 +1,7 @@
 """Results are deterministic and bit-identical for any number of compute units."""
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 
 import numpy as np
@@ -25,6 +26,7 @@ from paramserver_kernels.ops import (
     vectors,
 )
 from tests.device.arrays import batch_sums, get, normal, put
+from tests.harness.devices import ONE_QUEUE, without_inline_queue
 
 KINDS: tuple[pooling.Pooling, ...] = ("max", "mean")
 SHAPE = (301, 83)
@@ -34,14 +36,19 @@ MANY_PLANES = (19, 31, 13, 11)
 
 @pytest.fixture(
     scope="module",
-    params=["cpu", pytest.param("cpu with the kernels for GPUs", marks=pytest.mark.long)],
+    params=[
+        f"cpu {ONE_QUEUE}",
+        pytest.param("cpu", marks=pytest.mark.system),
+        pytest.param("cpu with the kernels for GPUs", marks=pytest.mark.long),
+    ],
 )
 def engines(request: pytest.FixtureRequest) -> Iterator[list[OpenCLEngine]]:
     results = next((info for info in devices() if info.type == "cpu"), None)
     if results is None:
         pytest.skip("no OpenCL CPU device on this host")
-    kind = "gpu" if request.param != "cpu" else "cpu"
-    opened = [OpenCLEngine(replace(results, compute_units=n, type=kind)) for n in (1, 3, 1000)]
+    kind = "gpu" if "GPUs" in request.param else "cpu"
+    with without_inline_queue() if ONE_QUEUE in request.param else nullcontext():
+        opened = [OpenCLEngine(replace(results, compute_units=n, type=kind)) for n in (1, 3, 1000)]
     yield opened
     for engine in opened:
         engine.close()

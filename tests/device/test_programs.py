@@ -45,9 +45,9 @@ def test_binary_is_cached_and_rebuilt_if_corrupt(
         assert len(file.read_bytes()) == len(whole)
 
 
-def test_other_threads_run_while_the_first_launch_compiles(opencl: OpenCLEngine) -> None:
+def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: OpenCLEngine) -> None:
     """A peer's heartbeats come from another thread, so compilation must not hold the GIL."""
-    device = opencl.device
+    device = with_all_queues.device
     if device.inline is None:
         pytest.skip("the driver has no device that computes in the calling thread")
     never_cached = f"__kernel void fresh(__global uint *x) {{ x[0] = {secrets.randbits(31)}; }}"

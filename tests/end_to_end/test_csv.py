@@ -49,8 +49,14 @@ def test_csv_trains_without_a_recipe_and_predicts_on_new_files(tmp_path: Path) -
     shown = dict(line.split()[:2] for line in checked.stdout.splitlines())
     assert (shown["data.label"], shown["train.epochs"]) == ('"kind"', "5")
 
+    done = run_in_process(
+        "paramserver", "evaluate", "run", "--json", "--device=numpy", cwd=tmp_path
+    )
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["loss"] == pytest.approx(result["test_loss"], rel=1e-4)
+
     write("new.csv", "color", "", "width")
-    done = run("paramserver", "predict", "run", "new.csv", cwd=tmp_path)
+    done = run_in_process("paramserver", "predict", "run", "new.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     predictions = [line.partition(",")[0] for line in done.stdout.splitlines()[1:]]
     assert len(predictions) == 300

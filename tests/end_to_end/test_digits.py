@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import Any
 
 import numpy as np
@@ -23,27 +24,20 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
 @pytest.fixture(scope="module")
-def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
-    """The directory and the result of a finished run."""
+def training(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, CompletedProcess[str]]:
+    """The working directory and the outcome of a short run with the default topology."""
     directory = tmp_path_factory.mktemp("trained")
-    done = run(
-        *(
-            "paramserver",
-            "train",
-            "digits",
-            "--json",
-            "--epochs",
-            "8",
-            "--peers",
-            "1",
-            "--output",
-            "run",
-        ),
-        *("--set", "data.validation=0.1"),
-        cwd=directory,
-    )
+    done = run("paramserver", "train", "digits", "--json", "--epochs", "8", cwd=directory)
     assert done.returncode == 0, done.stderr
-    return directory / "run", json.loads(done.stdout)
+    return directory, done
+
+
+@pytest.fixture(scope="module")
+def trained(training: tuple[Path, CompletedProcess[str]]) -> tuple[Path, dict[str, Any]]:
+    """The output directory and the result of that run."""
+    directory, done = training
+    result = json.loads(done.stdout)
+    return directory / result["output"], result
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +55,7 @@ def test_cli_and_library_predictions_match(
     images, labels = load_digits(return_X_y=True)
     model = nodes.load(trained[0])
     wanted = model.predict(images)
-    done = run("paramserver", "predict", str(trained[0]), str(digits), cwd=tmp_path)
+    done = run_in_process("paramserver", "predict", str(trained[0]), str(digits), cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     header, *rows = csv.reader(done.stdout.splitlines())
     assert header == ["class", *(f"p_{number}" for number in range(10))]
@@ -93,7 +87,9 @@ def test_evaluate_matches_the_run_result(
     assert np.trace(metrics["confusion"]) == round(metrics["accuracy"] * 359)
 
     place = str(trained[0] / "model.safetensors")
-    done = run("paramserver", "evaluate", place, str(digits), "--device", "numpy", cwd=tmp_path)
+    done = run_in_process(
+        "paramserver", "evaluate", place, str(digits), "--device", "numpy", cwd=tmp_path
+    )
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("rows 1,797  accuracy 0.9")
     assert "device: numpy" in done.stderr
@@ -197,17 +193,18 @@ def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
     np.testing.assert_allclose([float(value) for value in found], [0, 1], atol=1.0)
 
 
-def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -> None:
-    done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+def test_training_writes_model_and_logs(
+    training: tuple[Path, CompletedProcess[str]],
+) -> None:
+    directory, done = training
     result = json.loads(done.stdout)
     assert result["status"] == "done"
-    assert result["accuracy"] >= 0.96
-    assert result["examples"] == 30 * 1438
+    assert result["accuracy"] > 0.9
+    assert result["examples"] == 8 * 1438
     assert result["peers"] == 2
     assert result["device"]
     assert (result["pushes"]["applied"], result["pushes"]["rejected"]) == (2 * result["steps"], 0)
-    output = tmp_path / result["output"]
+    output = directory / result["output"]
     assert json.loads((output / "result.json").read_text()) == result
     assert {path.name for path in output.glob("*.log")} == {"peer-0.log", "peer-1.log"}
     tensors = load_file(output / "model.safetensors")

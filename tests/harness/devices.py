@@ -1,5 +1,8 @@
 """The engines on which the tests of whole models run."""
 
+from contextlib import AbstractContextManager
+from unittest import mock
+
 import pytest
 
 from paramserver_kernels.device.discovery import devices
@@ -10,3 +13,13 @@ OPENCL = [pytest.param(str(info.index), marks=pytest.mark.system) for info in de
 In the default tier, tests/device compares each kernel with NumPy, and tests/end_to_end trains on one.
 """
 ENGINES = ["numpy", *OPENCL]
+
+ONE_QUEUE = "without the inline queue"
+
+
+def without_inline_queue() -> AbstractContextManager[object]:
+    """Return a context in which PoCL's devices are opened with only their multithreaded queue.
+
+    PoCL compiles every kernel once for each queue, and compiling is most of what a kernel's test costs.
+    """
+    return mock.patch("paramserver_kernels.device.device.inline_device", return_value=None)

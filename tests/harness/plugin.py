@@ -107,6 +107,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
     They live until exit. Scanning them would stall each full collection for a third of a second,
     and for longer under load, which is enough to miss the heartbeats of an in-process cluster.
+    Collections also become rarer, because simulated clusters allocate millions of short-lived objects.
     """
     gc.disable()
     try:
@@ -114,6 +115,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(5_000)
         gc.enable()
 
 

@@ -56,8 +56,13 @@ LOOPS = _loops()
 
 
 def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run an async test on asyncio and on uvloop; fail on leaked tasks or unhandled errors."""
-    return _on_loops(test, list(LOOPS))
+    """Run an async test on asyncio and on uvloop; fail on leaked tasks or unhandled errors.
+
+    The default tier uses the loop that peers prefer, and the system tier repeats the test on the other.
+    """
+    *others, preferred = LOOPS
+    repeated = [pytest.param(name, marks=pytest.mark.system) for name in others]
+    return _on_loops(test, [preferred, *repeated])
 
 
 def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

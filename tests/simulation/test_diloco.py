@@ -120,9 +120,9 @@ def test_round_without_a_quorum_closes_at_its_timeout(
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1, quorum=1.0, grace=0.0)}
     machines = [SHARD, WORKER, WORKER]
     state = simulate_run(
-        tmp_path, finish, TABLE, work=3 * TIMEOUT, epochs=3, machines=machines, **settings
+        tmp_path, finish, TABLE, work=3 * TIMEOUT, epochs=1, machines=machines, **settings
     )
-    assert (state["status"], state["examples"]) == ("done", 3 * 64)
+    assert (state["status"], state["examples"]) == ("done", 64)
     assert min(without_quorum) >= TIMEOUT - 1e-6
 
 

@@ -218,7 +218,7 @@ def endless(consistency: Consistency) -> RunSpec:
     ("roles", "slow", "consistency", "replicas"),
     [
         ([SHARD, SHARD, SHARD, WORKER], 0, "bsp", 2),
-        ([BOTH] * 3, 2, "asp", 2),
+        pytest.param([BOTH] * 3, 2, "asp", 2, marks=pytest.mark.system),
         pytest.param([BOTH] * 3, 1, "bsp", 1, marks=pytest.mark.long),
         pytest.param([BOTH] * 4, 1, "bsp", 3, marks=pytest.mark.long),
         pytest.param([SHARD, SHARD, SHARD, WORKER], 2, "ssp", 1, marks=pytest.mark.long),
@@ -247,8 +247,8 @@ def test_the_shard_whose_link_holds_a_run_back_is_named_until_it_has_a_placement
 @pytest.mark.parametrize(
     ("slow", "consistency"),
     [
-        ([3], "bsp"),
         ([0, 1, 2, 3, 4], "bsp"),
+        pytest.param([3], "bsp", marks=pytest.mark.system),
         pytest.param([3], "asp", marks=pytest.mark.long),
         pytest.param([0, 1, 2, 3, 4], "asp", marks=pytest.mark.long),
         pytest.param([], "bsp", marks=pytest.mark.long),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import pytest
 
 from tests.harness.simulation.runner import simulate
@@ -12,7 +14,7 @@ SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
 """Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
 
 
-def failures_of(seeds: range, *, rows: bool = False, slow_network: bool = False) -> str:
+def failures_of(seeds: Iterable[int], *, rows: bool = False, slow_network: bool = False) -> str:
     results = (simulate(seed, rows=rows, slow_network=slow_network) for seed in seeds)
     options = "--rows " * rows + "--slow-network " * slow_network
     return "\n".join(
@@ -28,7 +30,7 @@ def by_tier(firsts: range, default: int) -> list[object]:
     return [*firsts[:default], *further]
 
 
-@pytest.mark.parametrize("first", by_tier(range(0, CI_SEEDS, SEEDS_PER_TEST), default=2))
+@pytest.mark.parametrize("first", by_tier(range(0, CI_SEEDS, SEEDS_PER_TEST), default=1))
 def test_invariants_hold_under_random_faults(first: int) -> None:
     assert failures_of(range(first, first + SEEDS_PER_TEST)) == ""
 
@@ -58,6 +60,11 @@ def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.Mon
 
 
 def test_invariants_hold_with_compression_and_diloco() -> None:
+    assert failures_of(SLOW_NETWORK_SEEDS[:3], slow_network=True) == ""
+
+
+@pytest.mark.system
+def test_further_seeds_with_compression_and_diloco_reach_the_rare_paths() -> None:
     results = [simulate(seed, slow_network=True) for seed in SLOW_NETWORK_SEEDS]
     assert {result.seed: result.failure for result in results if result.failure} == {}
     events = {name for result in results for name, count in result.events.items() if count}

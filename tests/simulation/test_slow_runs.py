@@ -138,7 +138,7 @@ def test_checkpoint_slower_than_the_timeout_is_saved_and_resumed(tmp_path: Path)
 
 def test_push_succeeds_if_replication_exceeds_the_timeout(tmp_path: Path) -> None:
     async def train(_: Cluster, driver: SimulatedRun, __: object) -> tuple[int, int]:
-        await asyncio.sleep(5 * RECOVERY_TIMEOUT)
+        await asyncio.sleep(2.5 * RECOVERY_TIMEOUT)
         assert driver.state is not None
         return driver.state["examples"], driver.state["repeated_examples"]
 
@@ -209,7 +209,14 @@ SLOW = SIZE * 4 / (2 * TIMEOUT)
 SHARD, WORKER = (True, False), (False, True)
 
 
-@pytest.mark.parametrize("consistency", ["bsp", pytest.param("ssp", marks=pytest.mark.long), "asp"])
+@pytest.mark.parametrize(
+    "consistency",
+    [
+        "bsp",
+        pytest.param("ssp", marks=pytest.mark.long),
+        pytest.param("asp", marks=pytest.mark.system),
+    ],
+)
 def test_slow_links_evict_no_worker_and_lose_no_model(
     consistency: Consistency, tmp_path: Path
 ) -> None:

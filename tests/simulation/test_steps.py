@@ -424,7 +424,9 @@ def test_silent_primary_fails_a_push_although_the_others_keep_replying() -> None
     simulate(test, replicas=1)
 
 
-@EACH_OPTIMIZER
+@pytest.mark.parametrize(
+    "optimizer", [ADAM, pytest.param(CLIPPED, marks=pytest.mark.system)], ids=["adam", "clipped"]
+)
 @pytest.mark.parametrize("first_seed", [0, pytest.param(2, marks=pytest.mark.long)])
 def test_result_is_bit_identical_under_random_failovers(
     optimizer: Optimizer, first_seed: int

@@ -63,7 +63,9 @@ HANDLERS = {"now": reply_with_size, "later": later, "kept": echo}
 
 
 @pytest.mark.filterwarnings("ignore:coroutine '.*' was never awaited:RuntimeWarning")
-@pytest.mark.parametrize("kind", HANDLERS)
+@pytest.mark.parametrize(
+    "kind", ["now", *(pytest.param(kind, marks=pytest.mark.system) for kind in ("later", "kept"))]
+)
 def test_buffer_is_released_whichever_call_fails(
     kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:

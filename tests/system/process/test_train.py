@@ -157,3 +157,11 @@ def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
     assert result["status"] == "failed"
     assert "lost peer-1 at 127.0.0.1:" in result["error"]
     assert "of 5 slices" in result["error"]
+
+
+def test_digits_reaches_its_accuracy_with_the_defaults(tmp_path: Path) -> None:
+    done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert (result["status"], result["examples"]) == ("done", 30 * 1438)
+    assert result["accuracy"] >= 0.96
