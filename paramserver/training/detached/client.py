@@ -14,7 +14,7 @@ from typing import Any
 
 from paramserver.base import Backoff, echo, gather_or_cancel, new_identity, open_atomic
 from paramserver.checkpoint import decode_manifest
-from paramserver.cluster import Coordinator, connect_observer
+from paramserver.cluster import Coordinator, MemberInfo, connect_observer
 from paramserver.config import ClusterConfig
 from paramserver.errors import (
     AuthenticationFailed,
@@ -97,9 +97,10 @@ class StoredRuns:
 
     async def hosts(self) -> list[str]:
         """Return the addresses of the shards with storage; empty if the cluster has none."""
-        return [
-            member.address for member in await self.coordinator.members.read() if member.storage
-        ]
+        return [member.address for member in await self._shards()]
+
+    async def _shards(self) -> list[MemberInfo]:
+        return [member for member in await self.coordinator.members.read() if member.storage]
 
     async def submit(
         self,
@@ -268,8 +269,12 @@ class StoredRuns:
                 return [parse(RunState, text, "a run's state") for text in reply.states]
 
     async def _next_host(self) -> str:
-        if not (hosts := await self.hosts()):
+        shards = await self._shards()
+        if not (hosts := [shard.address for shard in shards]):
             raise NotReady("no shard has cluster.storage")
+        # The wrong one would deny that a run exists, or accept a run that the others never see.
+        if len({shard.storage for shard in shards}) > 1:
+            raise NotReady("the shards have different storages: `paramserver status` names them")
         if self._failed.issuperset(hosts):
             self._failed.clear()
         # At random, because the shard that accepts a run is likely to drive it.
