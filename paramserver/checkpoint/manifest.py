@@ -123,7 +123,8 @@ def decode_manifest(content: bytes) -> Manifest:
         return Manifest.model_validate_json(json.dumps(document), strict=True)
     except ValidationError as error:
         detail = error.errors(include_url=False)[0]
-        where = "".join(f"{part}: " for part in detail["loc"][:4])
+        where = ".".join(map(str, detail["loc"][:4]))  # a forged key may be any text
+        where = f"{where!r:.100}: " if where else ""
         raise BadCheckpoint(f"{where}{detail['msg']}") from None
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
         raise BadCheckpoint("it is not a manifest" if content else "it is empty") from None

@@ -47,7 +47,7 @@ def rollback(location: Location, json_: Json = False) -> None:
     checkpoint are lost, but no file is deleted. Restart the cluster's shards afterwards.
 
     Examples:
-        paramserver storage rollback /mnt/shared/paramserver/local/tables/weights-3-0a1b2c3d
+        paramserver storage rollback /mnt/ps/local/tables/w-3-0a1b2c3d
     """
     try:
         log = CheckpointLog(open_directory(parse_location(location)))

@@ -33,6 +33,7 @@ from paramserver.shard.messages import (
     SliceRef,
     Subtree,
 )
+from paramserver.shard.pinning import PinAtWork
 from paramserver.shard.rounds.state import RoundWork, closes_at, join_rounds
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
@@ -238,6 +239,25 @@ class FakeShard:
                 work.release()
         work.finish(job)
         return None
+
+    def pin(self, updates: int = 0) -> PinAtWork:
+        """Return the work that pins each slice once it has had this many updates."""
+        return PinAtWork(self.table, self.slices, lambda: None, updates)
+
+    def copy_pinned(self, work: PinAtWork) -> tuple[Floats, list[tuple[int, int]]]:
+        """Release pinned slices; return their values and versions, as `loading.restore` takes them."""
+        versions = work.versions
+        work.stop()
+        snapshots = [work.take(slice_) for slice_ in self.slices]
+        values = np.hstack([np.stack([*snapshot.tensors.values()]) for snapshot in snapshots])
+        for snapshot in snapshots:
+            snapshot.release()
+        return values, versions
+
+    def snapshot(self) -> tuple[Floats, list[tuple[int, int]]]:
+        """Return the current state of the slices; see `copy_pinned`."""
+        assert self.run(work := self.pin()) == [None]
+        return self.copy_pinned(work)
 
     def weights(self) -> Floats:
         return np.concatenate([slice_.current.array for slice_ in self.slices if slice_.current])

@@ -7,10 +7,9 @@ import os
 from pathlib import Path
 
 import pytest
-import xxhash
 
+from tests.harness.checkpoints import forged, manifest_path, save
 from tests.harness.command import error_line, run_in_process
-from tests.unit.paramserver.checkpoint.runs.test_files import save
 
 
 def fails(code: int, *arguments: str, cwd: Path) -> str:
@@ -64,7 +63,7 @@ def test_train_refuses_to_start_peers_in_an_existing_cluster(
         (["config", "check", "/dev/zero"], "it is a device, not a file"),
         (["train", "iris", "--data", "PIPE", "--set=data.source=csv"], "it is a pipe, not a file"),
         (["predict", "PIPE", "rows.csv"], "it is a pipe, not a file"),
-        (["train", "--resume", "checkpoint"], "manifest.json: it is a pipe, not a file"),
+        (["train", "--resume", "."], ".json: it is a pipe, not a file"),
         (["worker", "--join", "127.0.0.1:1", "--secret-file", "PIPE"], "it is a pipe, not a file"),
     ],
 )
@@ -72,21 +71,20 @@ def test_pipes_and_devices_are_not_read(
     tmp_path: Path, arguments: list[str], expected: str
 ) -> None:
     os.mkfifo(tmp_path / "pipe")
-    (tmp_path / "checkpoint").mkdir()
-    os.mkfifo(tmp_path / "checkpoint" / "manifest.json")
+    if "--resume" in arguments:
+        (manifest := manifest_path(save(tmp_path, 1))).unlink()
+        os.mkfifo(manifest)
     given = [str(tmp_path / "pipe") if one == "PIPE" else one for one in arguments]
     assert expected in fails(2, *given, cwd=tmp_path)
 
 
 def test_forged_checkpoint_is_a_one_line_error(tmp_path: Path) -> None:
     directory = save(tmp_path, 48)
-    manifest = json.loads((directory / "manifest.json").read_text())
-    del manifest["checksum"]
-    manifest["spec"]["attempt"] = 1 << 40
-    checksum = xxhash.xxh3_128_hexdigest(json.dumps(manifest, sort_keys=True).encode())
-    (directory / "manifest.json").write_text(json.dumps({**manifest, "checksum": checksum}))
+    manifest = json.loads((path := manifest_path(directory)).read_text())
+    manifest["run"]["spec"]["attempt"] = 1 << 40
+    path.write_bytes(forged(manifest))
     line = fails(2, "train", "--resume", str(directory), "--json", cwd=tmp_path)
-    assert "manifest.json is corrupt: spec: attempt: Input should be less than" in line
+    assert f"{path} is damaged ('run.spec.attempt': Input should be less than" in line
 
 
 def test_each_config_error_gets_its_own_line(tmp_path: Path) -> None:

@@ -16,11 +16,13 @@ from paramserver.cli.options import ClusterOptions
 from paramserver.errors import UserError
 from paramserver.training.driver.directory import RUNS, RunDirectory
 from paramserver.training.result import Result
+from tests.harness.checkpoints import SPEC, save
 
 
 def write(folder: Path, age: int, result: str | None = None, events: str | None = None) -> None:
     """Create a run directory with a checkpoint, modified ``age`` seconds after 1970-01-02."""
-    (folder / "checkpoints" / "1-000000048").mkdir(parents=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    save(folder, 48)
     for name, text in (("result.json", result), ("events.jsonl", events)):
         if text is not None:
             (folder / name).write_text(text)
@@ -131,10 +133,9 @@ def test_a_run_is_given_by_name_or_directory(
     write(Path("recipe"), 0)
     Path("recipe/recipe.toml").write_text("# The recipe of run first.\n")
     write(Path("script"), 0)
-    Path("script/checkpoints/1-000000048/manifest.json").write_text('{"spec": {"name": "second"}}')
     Path("unrelated").mkdir()
     assert parse_run("recipe") == ("first", Path("recipe"))
-    assert parse_run("./script/") == ("second", Path("script"))
+    assert parse_run("./script/") == (SPEC.name, Path("script"))
     assert parse_run("third") == parse_run("runs/third") == ("third", RUNS / "third")
     assert parse_run("unrelated") == ("unrelated", RUNS / "unrelated")
     for wrong in ("", "..", "runs/..", "./unrelated", "a b", "s3://bucket/first"):

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from paramserver.checkpoint.messages import PinSlices
+from paramserver.checkpoint.slices.writer import SliceWriter
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import (
     ConnectionLost,
@@ -21,9 +24,7 @@ from paramserver.shard import applier as appliers
 from paramserver.shard import jobs
 from paramserver.shard.applier import Applier
 from paramserver.shard.memory import allocate
-from paramserver.shard.messages import ReadSnapshot, SliceRef
-from paramserver.shard.service import Shard
-from paramserver.shard.snapshots import SnapshotWork
+from paramserver.shard.messages import SliceRef
 from paramserver_kernels import optimizer
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory
 from paramserver_kernels.factory import open_optimizer_device
@@ -62,7 +63,7 @@ async def test_unexpected_exception_quarantines_only_its_table(
         with pytest.raises(Quarantined, match="can still be pulled"):
             bad.push(A, 2, 1.0)
         with pytest.raises(Quarantined):
-            SnapshotWork(bad.table, bad.slices, None)
+            await applier.submit(bad.pin())
         await applier.submit(good.push(A, 1, 1.0))
     assert released == ["a", "b", "c"]
     assert (good.weights() == -2).all()
@@ -122,15 +123,14 @@ async def test_step_waits_for_memory_without_blocking_other_tables(
             short[0] = microbatch == 1
             closing = applier.submit(push)
             if short[0]:
-                copying = SnapshotWork(starved.table, starved.slices, None)
+                copying = starved.pin()
                 copy_array = applier.submit(copying)
                 await applier.submit(other.push(A, step, 1.0))
                 assert not closing.done()
                 assert not copy_array.done()
                 short[0] = False
                 await copy_array
-                copy = copying.snapshots[0]
-                assert (copy.arrays[0] == starved.weights()[: copy.arrays[0].size]).all()
+                assert (starved.copy_pinned(copying)[0][0] == starved.weights()).all()
             await closing
     assert starved.table.stopped is None
     assert starved.slices[0].step == 2
@@ -162,28 +162,27 @@ async def test_dropped_table_stops_waiting_for_memory(
             assert released.is_set()
 
 
-async def test_snapshot_behind_a_stalled_step_times_out(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_pinning_behind_a_stalled_step_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     short = inject_oom(monkeypatch)
     short[0] = True
     shard = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
+    shard.table.replication = cast(
+        Any, Mock(confirm_condition=lambda _: lambda: True, transferred=0)
+    )
+    view = Mock(map=Mock(tables={"t": Mock(storage=None)}))
     async with running_applier() as applier:
         closing = applier.submit(shard.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
-        service = Shard(A, applier, shard.store, wait=0.05)
-        message = ReadSnapshot(
-            table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], step=None
-        )
+        writer = SliceWriter(shard.store, applier, view, Mock(), Mock(), timeout=0.05)
+        message = PinSlices("t", "c", [SliceRef(index, 7) for index in range(3)], target=1)
         request = Request(cast(Any, None), message, None, 1, attempt=1)
-        async with asyncio.timeout(10.0):
-            answer = await service._read_snapshot(request)
-        assert not answer.message.ready
-        waiting = [one.work for one in applier._queue if isinstance(one.work, SnapshotWork)]
-        assert [work.snapshots for work in waiting] == [[]], "retries would pile up snapshots"
+        for _ in range(2):
+            async with asyncio.timeout(10.0):
+                answer = await writer._pin(request)
+            assert answer.message.versions == [(0, 0)] * 3
+        assert len(applier._queue) == 2, "retries must not pile up"
         short[0] = False
         await closing
-        answer = await service._read_snapshot(request)
-        assert answer.message.ready
+        assert (await writer._pin(request)).message.versions == [(1, 1)] * 3
 
 
 async def test_small_work_runs_inline_unless_its_table_is_busy() -> None:

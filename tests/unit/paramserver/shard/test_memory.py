@@ -12,12 +12,11 @@ import pytest
 from paramserver.base.arrays import aligned
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import OutOfMemory
-from paramserver.shard import jobs, snapshots
+from paramserver.shard import jobs, loading
 from paramserver.shard import memory as memories
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.memory import MAX_RECYCLED, MIN_RECYCLED_SIZE, Recycler
-from paramserver.shard.snapshots import SnapshotWork
 from tests.harness.shard import SIZE, A, FakeShard, LimitedAllocator
 
 ADAM = Optimizer(name="adam")
@@ -40,7 +39,7 @@ def state_of(shard: FakeShard) -> Any:
         len(table.buffers),
         (table.applied, table.duplicates, table.stopped),
         [
-            repr((slice_, slice_.sums, slice_.closed_steps, slice_._snapshot_request))
+            repr((slice_, slice_.sums, slice_.closed_steps, slice_.on_publish))
             for slice_ in shard.slices
         ],
         [slice_.current.array.tobytes() for slice_ in shard.slices if slice_.current is not None],
@@ -95,15 +94,10 @@ def test_step_can_be_retried(
     assert shard.bodies.size == 0
 
 
-def test_snapshot(memory: LimitedAllocator) -> None:
+def test_pinning_allocates_nothing(memory: LimitedAllocator) -> None:
     shard = FakeShard(steps=1, optimizer=ADAM)
-    for step in (0, 1):
-        taken = fail_at_each(
-            shard,
-            memory,
-            lambda step=step: SnapshotWork(shard.table, shard.slices, step),
-        )
-        assert taken == 9
+    memory.left = 0
+    assert shard.snapshot()[0].shape == (3, SIZE)
 
 
 def test_initialize_and_restore(memory: LimitedAllocator) -> None:
@@ -113,9 +107,9 @@ def test_initialize_and_restore(memory: LimitedAllocator) -> None:
 
         def give(shard: FakeShard = shard, restored: bool = restored) -> int:
             if not restored:
-                return snapshots.initialize(shard.table, shard.slices, ONE)
+                return loading.initialize(shard.table, shard.slices, ONE)
             values = np.stack([ONE] * 3)
-            return snapshots.restore(shard.table, shard.slices, values, [(5, 0)] * 3)
+            return loading.restore(shard.table, shard.slices, values, [(5, 0)] * 3)
 
         assert fail_at_each(shard, memory, give) == 9
         assert (shard.weights() == 1).all()

@@ -18,12 +18,11 @@ from paramserver.client.steps import PartialSum
 from paramserver.config.spec.reduction import subtrees
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import Evicted, OutOfMemory, StaleSequence
-from paramserver.shard import memory, snapshots
+from paramserver.shard import loading, memory
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.dense.sums import MAX_HELD_BYTES
 from paramserver.shard.slice import Slice, Weights
-from paramserver.shard.snapshots import SnapshotWork
 from paramserver.shard.table import Work
 from tests.harness.shard import FakeShard, LimitedAllocator
 
@@ -77,7 +76,7 @@ class Slices(RuleBasedStateMachine):
             self.queue.insert(0, work)
         elif isinstance(work, SequencedPush | StepWork):
             self.applied(work, error)
-        elif isinstance(work, SnapshotWork):
+        else:
             assert error is None
 
     @rule(indices=SOME)
@@ -95,13 +94,13 @@ class Slices(RuleBasedStateMachine):
     @rule()
     def copy(self) -> None:
         """Snapshot the slices after all queued work."""
-        work = SnapshotWork(self.shard.table, self.shard.slices, None)
+        work = self.shard.pin()
         self.queue.append(work)
         while self.queue:
             self.work(out_of_memory=False)
-        values = [np.concatenate([one.arrays[i] for one in work.snapshots]) for i in (0, 1)]
-        self.saved = (np.stack(values), [(one.n, one.step) for one in work.snapshots], self.sums[:])
-        assert [one.n for one in work.snapshots] == self.updates
+        values, versions = self.shard.copy_pinned(work)
+        self.saved = (values, versions, self.sums[:])
+        assert [n for n, _ in versions] == self.updates
 
     @precondition(lambda self: self.saved is not None and not self.queue)
     @rule()
@@ -113,7 +112,7 @@ class Slices(RuleBasedStateMachine):
             return
         attempt = self.shard.table.attempt + 1
         self.shard.load_table(self.shard.table.spec, attempt)
-        assert snapshots.restore(self.shard.table, self.shard.slices, values, versions) == 3
+        assert loading.restore(self.shard.table, self.shard.slices, values, versions) == 3
         self.sums, self.updates = sums[:], [n for n, _ in versions]
         self.reset_pushes()
 

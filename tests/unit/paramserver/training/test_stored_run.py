@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
 
+from paramserver.checkpoint.log import MIN_KEPT
+from paramserver.checkpoint.runs.saved import BEST_FILE
 from paramserver.checkpoint.storage.directory import Content, LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.config.sections import PeerConfig
@@ -27,6 +28,7 @@ from paramserver.training.detached.stored import (
     recent_states,
 )
 from paramserver.training.detached.writer import RunWriter
+from tests.harness.checkpoints import prepare, weights_of
 
 SUBMISSION = part_of(b"submission", 0)
 
@@ -60,24 +62,28 @@ def take_over(stored: StoredRun, directory: Path) -> RunWriter:
 
 
 def save_checkpoint(writer: RunWriter, step: int) -> None:
-    shutil.rmtree(writer.directory / "checkpoints", ignore_errors=True)
-    (folder := writer.directory / f"checkpoints/run-1-{step:09d}").mkdir(parents=True)
-    (folder / "model").write_text(f"step {step}")
+    """Commit a checkpoint, and replace the best model in the driver's directory."""
+    writer.log.commit(*prepare(writer.log, step))
+    writer.log.checkpoints.collect(MIN_KEPT)
+    (writer.directory / BEST_FILE).write_text("best" + "!" * step)
 
 
-def checkpoints(writer: RunWriter) -> list[str]:
-    return [path.read_text() for path in writer.directory.glob("checkpoints/*/model")]
+def saved_by(writer: RunWriter) -> tuple[float, str]:
+    """Return the weight in the run's newest checkpoint, and the driver's best model."""
+    checkpoint = writer.log.latest()
+    assert checkpoint is not None
+    return weights_of(checkpoint)[0], (writer.directory / BEST_FILE).read_text()
 
 
 def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
-    """Replace a driver before one call of its second sync; return False if it has no such call."""
+    """Replace a driver before one call of its second checkpoint and sync; return False if it has no such call."""
     (root / "storage").mkdir(parents=True)
     storage, stored = Freezing(root / "storage"), StoredRun(LocalDirectory(root / "storage"), "run")
     stored.submit(SUBMISSION, None, 0.0)
     old = take_over(StoredRun(storage, "run"), root / "old")
     save_checkpoint(old, 1)
     old.sync({})
-    calls, successors = itertools.count(), list[RunWriter]()
+    calls, successors, expected = itertools.count(), list[RunWriter](), []
 
     def meanwhile() -> None:
         if next(calls) == call:
@@ -85,23 +91,25 @@ def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
             if trains:
                 save_checkpoint(successors[0], 3)
                 successors[0].sync({})
+            expected.append(saved_by(successors[0]))
 
     storage.meanwhile = meanwhile
-    save_checkpoint(old, 2)
     with contextlib.suppress(LockLost):
+        save_checkpoint(old, 2)
         old.sync({"steps": 2})
     if successors:
         with pytest.raises(LockLost):
             old.sync({"status": "done"}, final=True)
         assert stored.state() == successors[0].state
-        assert checkpoints(take_over(stored, root / "third")) == checkpoints(successors[0]) != []
+        assert [saved_by(take_over(stored, root / "third"))] == expected
     return bool(successors)
 
 
 @pytest.mark.parametrize("trains", [False, True])
 def test_a_driver_frozen_at_any_point_cannot_harm_its_successor(
-    tmp_path: Path, trains: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trains: bool
 ) -> None:
+    monkeypatch.setattr("os.fsync", lambda _: None)  # for speed
     calls = next(n for n in itertools.count() if not freeze_at(n, tmp_path / str(n), trains=trains))
     assert calls >= 6
 
@@ -116,7 +124,7 @@ def test_only_one_peer_gets_a_tenure_and_old_parts_are_deleted(tmp_path: Path) -
     for step in range(1, 4):
         save_checkpoint(writer, step)
         writer.sync({})
-    assert len(storage.list("detached/outputs")) == 2  # the model, and the index
+    assert len(storage.list("detached/outputs")) == 3  # the model, the manifest, and the index
 
 
 def test_submitting_is_idempotent_and_a_late_release_changes_nothing(tmp_path: Path) -> None:
@@ -194,43 +202,17 @@ def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: 
         stored.close(1)
 
 
-def test_a_checkpoint_stays_inheritable_until_a_later_write_is_confirmed(tmp_path: Path) -> None:
-    storage = Freezing(tmp_path)
-    (stored := StoredRun(storage, "run")).submit(SUBMISSION, None, 0.0)
-    writer = take_over(stored, tmp_path / "driver")
-    for step in (1, 2):
-        save_checkpoint(writer, step)
-        writer.sync({})
-    assert writer.inheritable == {"run-1-000000002"}
-
-    def fail_after_the_write() -> None:
-        if b"run-1-000000003" in (storage.read("detached/states/run/2", 1 << 16) or b""):
-            raise StorageFailed("the reply was lost")
-
-    storage.meanwhile = fail_after_the_write
-    save_checkpoint(writer, 3)
-    with pytest.raises(StorageFailed):
-        writer.sync({})
-    assert writer.inheritable == {"run-1-000000002", "run-1-000000003"}
-
-
-@pytest.mark.parametrize(("suffix", "kept"), [("", [9]), (".stored", [5, 9])])
-def test_an_ended_run_keeps_only_the_slices_that_can_be_resumed(
-    tmp_path: Path, suffix: str, kept: list[int]
+def test_an_ended_run_keeps_its_checkpoints_but_not_for_the_next_run_of_that_name(
+    tmp_path: Path,
 ) -> None:
-    storage, keys = LocalDirectory(tmp_path), {}
-    for tenure, step in ((1, 3), (1, 5), (0, 9)):  # the submitter had got further
-        keys[step] = f"runs/run/slices/{tenure}-1-{step:09d}-writer/0000.safetensors"
-        storage.write(keys[step], b"slice")
-    stored = StoredRun(storage, "run")
-    state = stored.submit(SUBMISSION, None, 0.0)
-    stored.write_state(state.updated(status="stopped", checkpoint=f"run-1-000000005{suffix}"))
-    stored.close(1)
-    assert storage.list("runs").keys() == {keys[step] for step in kept}
-    stored.delete()
-    assert [*storage.list("runs")] == [keys[9]]
-    stored.delete()
-    assert not storage.list("runs")
+    (stored := StoredRun(LocalDirectory(tmp_path), "run")).submit(SUBMISSION, None, 0.0)
+    writer = take_over(stored, tmp_path / "first")
+    save_checkpoint(writer, 5)
+    writer.sync({"status": "stopped"}, final=True)
+    stored.close(writer.state.tenure)
+    assert saved_by(writer)[0] == 5
+    stored.submit(SUBMISSION, None, 1.0)
+    assert take_over(stored, tmp_path / "second").log.latest() is None
 
 
 def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:

@@ -10,9 +10,11 @@ import pytest
 from nodes.builtin.driver.resume import recipe_of, stored_recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.run.resume import describe_changes
+from paramserver.checkpoint.runs.run_log import RunLog
+from paramserver.checkpoint.runs.saved import load_latest, open_log
 from paramserver.errors import BadCheckpoint, ConfigurationError
-from paramserver.training.driver.plan import Plan
-from paramserver.training.driver.restarts import latest_resume
+from paramserver.training.driver.plan import Plan, Resume
+from tests.harness.checkpoints import manifest_path, prepare, save
 from tests.harness.cluster import plan_of
 from tests.harness.cluster import recipe_of as small
 
@@ -124,7 +126,7 @@ def test_cluster_defaults_follow_new_overrides() -> None:
 def test_corrupt_recipe_gives_a_one_line_error(damage: dict[str, Any]) -> None:
     checkpoint = stored()
     checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage}
-    with pytest.raises(BadCheckpoint, match=r"manifest\.json is corrupt: recipe\.[^\n]*\Z"):
+    with pytest.raises(BadCheckpoint, match=r"manifest is corrupt: recipe\.[^\n]*\Z"):
         recipe_of(checkpoint, [], {})
 
 
@@ -140,32 +142,36 @@ def test_microbatch_count_is_kept_when_resuming_with_more_workers() -> None:
     plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
     before = plan.spec(workers=2, min_workers=2, min_shards=1)
     checkpoint = SimpleNamespace(spec=before)
-    resume: Any = SimpleNamespace(checkpoint=checkpoint, attempt=2, batch_size=10, overrides=())
+    resume: Any = SimpleNamespace(checkpoint=checkpoint, batch_size=10, overrides=())
     after = replace(plan, resume=resume).spec(workers=6, min_workers=6, min_shards=1)
     assert (after.table.microbatches, after.min_workers) == (2, 6)
 
 
-def resumed_from(checkpoint: Path, attempt: int, *changed: str) -> Plan:
+def resumed_from(location: Path, *changed: str) -> Plan:
     nothing: Any = None
-    resume: Any = SimpleNamespace(
-        checkpoint=SimpleNamespace(directory=checkpoint), overrides=changed, attempt=attempt
+    resume = Resume(load_latest(location), overrides=changed)
+    return Plan(
+        nothing, "run", 60.0, 3, resume=resume, log=RunLog(open_log(resume.checkpoint.home))
     )
-    return Plan(nothing, "run", 60.0, 3, resume=resume)
+
+
+def write_checkpoint(plan: Plan, step: int) -> None:
+    assert plan.log is not None
+    plan.log.commit(*prepare(plan.log, step, attempt=2))
 
 
 def test_resume_command_repeats_overrides_not_yet_checkpointed(tmp_path: Path) -> None:
-    first, second = (tmp_path / "checkpoints" / f"run-{one}-000000080" for one in (1, 2))
-    first.mkdir(parents=True)
-    plan = resumed_from(first, 2, "train.epochs=9", "train.learning_rate=900.0")
+    save(tmp_path, 80)
+    plan = resumed_from(tmp_path, "train.epochs=9", "train.learning_rate=900.0")
     start = f"paramserver train --resume {tmp_path}"
     again = plan.resume_command(tmp_path, "--set", "train.learning_rate=0.1")
     assert again == f"{start} --set train.epochs=9 --set train.learning_rate=0.1"
-    second.mkdir()
+    write_checkpoint(plan, 80)
     assert plan.resume_command(tmp_path) == start
 
 
 def test_resume_command_repeats_the_auth_file(tmp_path: Path) -> None:
-    (tmp_path / "checkpoints" / "run-1-000000080").mkdir(parents=True)
+    save(tmp_path, 80)
     recipe = small(cluster={"zookeeper": {"address": "zoo:2181", "auth_file": "/own"}})
     plan = plan_of(recipe)
     start = f"paramserver train --resume {tmp_path}"
@@ -173,17 +179,21 @@ def test_resume_command_repeats_the_auth_file(tmp_path: Path) -> None:
 
 
 def test_rolled_back_run_ignores_abandoned_checkpoints(tmp_path: Path) -> None:
-    folder = tmp_path / "checkpoints"
-    early, abandoned, own = (
-        folder / f"run-{one}" for one in ("1-000000080", "1-000000240", "2-000000120")
-    )
-    for one in (early, abandoned):
-        one.mkdir(parents=True)
-    plan = resumed_from(early, 2, "train.learning_rate=0.01")
+    early, _ = save(tmp_path, 80), save(tmp_path, 240)
+    plan = resumed_from(early, "train.learning_rate=0.01")
     assert plan.resume_command(tmp_path) == (
         f"paramserver train --resume {early} --set train.learning_rate=0.01"
     )
-    assert latest_resume(plan, tmp_path) is plan.resume
-    own.mkdir()
+    assert plan.latest_resume() is plan.resume
+    write_checkpoint(plan, 120)
     assert plan.resume_command(tmp_path) == f"paramserver train --resume {tmp_path}"
-    assert latest_resume(plan, tmp_path) is plan.resume, "this attempt's checkpoint is corrupt"
+    own = plan.latest_resume()
+    assert own is not None
+    assert own.checkpoint.step == 120
+    with pytest.raises(BadCheckpoint) as caught:
+        own.checkpoint.read("a damaged slice")
+    assert own.fall_back(caught.value).checkpoint.step == 80
+    manifest_path(own.checkpoint.directory).write_bytes(b"")
+    again = plan.latest_resume()
+    assert again is not None
+    assert again.checkpoint.step == 80

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,8 +17,7 @@ from paramserver.config.spec.run import RunSpec
 from paramserver.errors import NotReady
 from paramserver.scheduler.messages import SnapshotAt
 from tests.harness.runs import spec
-from tests.harness.virtual_time import elapse, takes, virtual_loop
-from tests.harness.wire import in_virtual_time
+from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 HOUR = 3600.0
 RUN = spec("bsp", microbatches=1)
@@ -71,24 +71,29 @@ class SlowCluster:
         return PinSlicesReply([(5, 5) if reached and self.shard_reaches_step else (4, 4)])
 
 
-@in_virtual_time
-async def test_snapshot_waits_for_a_slow_step() -> None:
-    cluster = SlowCluster(shard_reaches_step=True)
-    async with cluster.snapshots.session() as pin:
-        state, snapshot = await cluster.snapshots.take(pin)
-        assert (state, snapshot.versions) == ({"step": 5}, [(5, 5)])
-        assert cluster.pinned == {snapshot.id}
-    assert not cluster.pinned
-
-
-@in_virtual_time
-async def test_snapshot_fails_if_the_shards_never_reach_the_step() -> None:
-    """The primary may die with the last step's microbatches when no worker is left to resend them."""
-    cluster = SlowCluster(shard_reaches_step=False)
-    with (
-        takes(at_least=HOUR, less_than=HOUR + 3 * RUN.recovery_timeout),
-        pytest.raises(NotReady, match="did not reach step 5"),
-    ):
+def test_snapshot_waits_for_a_slow_step() -> None:
+    async def scenario() -> None:
+        cluster = SlowCluster(shard_reaches_step=True)
         async with cluster.snapshots.session() as pin:
-            await cluster.snapshots._snapshot_at(5, pin)
-    assert not cluster.pinned
+            state, snapshot = await cluster.snapshots.take(pin)
+            assert (state, snapshot.versions) == ({"step": 5}, [(5, 5)])
+            assert cluster.pinned == {snapshot.id}
+        assert not cluster.pinned
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(scenario())
+
+
+def test_snapshot_fails_if_the_shards_never_reach_the_step() -> None:
+    """The primary may die with the last step's microbatches when no worker is left to resend them."""
+
+    async def scenario() -> None:
+        cluster = SlowCluster(shard_reaches_step=False)
+        with pytest.raises(NotReady, match="did not reach step 5"):
+            async with cluster.snapshots.session() as pin:
+                await cluster.snapshots._snapshot_at(5, pin)
+        assert not cluster.pinned
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(scenario())
+        assert HOUR < runner.get_loop().time() < HOUR + 3 * RUN.recovery_timeout

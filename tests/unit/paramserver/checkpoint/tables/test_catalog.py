@@ -88,7 +88,7 @@ class RestoringShard:
         (found,), _ = list_tables(storage, ())
         self._storage = storage
         self._stored: Any = SimpleNamespace(
-            identity=None, folder="t", segment=found.segment + 1, restoring=found.checkpoint
+            identity=None, folder="t", segment=found.segment + 1, restoring=found.manifest
         )
         self._store = SliceStore()
         self._table = self._store.assign("t", TABLE, 1, [SliceRef(0, 1), SliceRef(1, 1)])

@@ -10,8 +10,7 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.config.spec.table import Optimizer, OptimizerPhase
 from paramserver.errors import NonFinite
-from paramserver.shard import snapshots
-from paramserver.shard.snapshots import SnapshotWork
+from paramserver.shard import loading
 from tests.harness.shard import SIZE, A, FakeShard
 
 STATE = 1000
@@ -105,13 +104,9 @@ def test_resume_within_a_phase_is_bit_identical() -> None:
     optimizer = Optimizer(name="adam", phases=[{"first": 3, "warmup": 4, "learning_rate": 0.01}])
     shard, other = FakeShard(2, optimizer, state=STATE), FakeShard(2, optimizer, state=STATE)
     train(shard, range(5))
-    work = SnapshotWork(shard.table, shard.slices, 5)
-    shard.run(work)
-    values = np.stack(
-        [np.concatenate([copy.arrays[i] for copy in work.snapshots]) for i in range(3)]
-    )
+    values, _ = shard.snapshot()
     other.load_table(shard.table.spec, attempt=2)
-    assert snapshots.restore(other.table, other.slices, values, [(5, 5)] * 3) == 3
+    assert loading.restore(other.table, other.slices, values, [(5, 5)] * 3) == 3
     np.testing.assert_array_equal(train(shard, range(5, 9)), train(other, range(5, 9)))
 
 

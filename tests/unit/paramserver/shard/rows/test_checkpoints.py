@@ -1,10 +1,6 @@
-"""Snapshots that overlap, their expiry, and the records that a slice is restored with."""
+"""Snapshots that overlap, and the records that a slice is restored with."""
 
 from __future__ import annotations
-
-import asyncio
-from types import SimpleNamespace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -12,15 +8,11 @@ import pytest
 from paramserver import SparseOptimizer
 from paramserver.config.spec.rows import RowBlock, RowsSpec
 from paramserver.config.spec.table import TableSpec
-from paramserver.errors import BadMessage, NonFinite, NotReady
-from paramserver.rpc.requests import await_response
-from paramserver.shard.rows.messages import CountRows, KeepPinned, PinnedStore, ReadRows
+from paramserver.errors import BadMessage, NonFinite
+from paramserver.shard.loading import load_rows
 from paramserver.shard.rows.optimizers import optimize, warm_records
 from paramserver.shard.rows.partition import RowSnapshot
-from paramserver.shard.rows.snapshots import RowSnapshotService
-from paramserver.shard.snapshots import load_rows, require_rows
 from paramserver.shard.table import ShardTable
-from tests.harness.virtual_time import VirtualLoop, elapse
 from tests.unit.paramserver.shard.rows.test_partition import partition_of, pinned, read, update
 
 
@@ -50,41 +42,7 @@ def test_many_snapshots_keep_each_change_once() -> None:
     )
 
 
-async def ask(service: RowSnapshotService, message: object) -> Any:
-    request: Any = SimpleNamespace(message=message)
-    return (await await_response(service.handlers[type(message)](request))).message
-
-
-def test_rows_stay_pinned_while_they_are_kept_and_their_table_exists() -> None:
-    async def scenario() -> None:
-        partition, service = partition_of(), RowSnapshotService(30.0)
-        update(partition, range(7))
-        for name in ("silent", "alive", "released", "dropped"):
-            service.hold(name, ("t", int(name == "dropped")), {0: partition.pin()})
-        update(partition, range(20))
-        service.retain({("t", 0)})
-        await ask(service, KeepPinned("released", release=True))
-        assert len(partition.snapshots) == 2
-        for _ in range(4):
-            await elapse(20.0)
-            await ask(service, KeepPinned("alive"))
-        assert (await ask(service, CountRows(PinnedStore("alive", 0, 1, 0), 0))).rows == 7
-        for store in PinnedStore("silent", 0, 1, 0), PinnedStore("alive", 0, 2, 0):
-            with pytest.raises(NotReady, match="has expired"):
-                await ask(service, ReadRows(store, 0, 1, 1))
-        for store_index, rows, columns in (1, 1, 1), (0, 8, 1), (0, 1, 2), (0, 1 << 40, 1):
-            with pytest.raises(BadMessage):
-                await ask(
-                    service, ReadRows(PinnedStore("alive", 0, 1, store_index), 0, rows, columns)
-                )
-        await elapse(31.0)
-        assert not partition.snapshots
-
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(scenario())
-
-
-def test_a_slice_is_restored_only_with_all_its_own_finite_rows() -> None:
+def test_a_slice_is_restored_only_with_its_own_finite_rows() -> None:
     rows = RowsSpec(dim=1, optimizer=SparseOptimizer(name="sgd"))
     table = ShardTable("t", TableSpec(size=0, rows={"a": rows}, row_slices=2), 0)
     table.add_slice(0, 1)
@@ -96,9 +54,7 @@ def test_a_slice_is_restored_only_with_all_its_own_finite_rows() -> None:
     with pytest.raises(NonFinite):
         load_rows(table, 0, slice_.rows, 0, RowBlock(keys, ones * np.inf))
     load_rows(table, 0, slice_.rows, 0, RowBlock(keys, ones))
-    require_rows([slice_], [2])
-    with pytest.raises(NotReady, match="2 of 3 rows"):
-        require_rows([slice_], [3])
+    assert len(slice_.rows.stores[0]) == 2
 
 
 def test_ftrl_keeps_the_weights_of_a_warm_start() -> None:

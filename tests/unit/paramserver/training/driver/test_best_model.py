@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,6 +16,7 @@ from nodes.builtin.data import Schema
 from nodes.builtin.models import Model
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import write_model
+from paramserver.checkpoint.runs.saved import Checkpoint, load_latest
 from paramserver.errors import NotReady
 from paramserver.training.driver.best_model import (
     BEST_FILE,
@@ -25,6 +26,7 @@ from paramserver.training.driver.best_model import (
     read_validation,
     restore_best,
 )
+from tests.harness.checkpoints import DAMAGE, save
 
 MODEL = Model(ModelConfig.model_validate({"layers": [{}]}), (2,), 3)
 
@@ -44,26 +46,40 @@ def write(path: Path, epoch: int) -> dict[str, Any]:
     return found
 
 
-def checkpoint(folder: Path, best: dict[str, Any] | None) -> Any:
-    return SimpleNamespace(directory=folder, run={"early_stopping": {"best": best}})
+def checkpoint(home: Path, best: dict[str, Any] | None, model: Path | None = None) -> Checkpoint:
+    """Return a checkpoint of the run in ``home``, which has a copy of ``model`` if that is given."""
+    folder = save(home, 1, opaque={BEST_FILE: model.read_bytes()} if model else None)
+    return replace(load_latest(folder), run={"early_stopping": {"best": best}})
 
 
 def test_matching_best_model_is_kept(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
-    restore_best(checkpoint(tmp_path / "c", best), tmp_path, tmp_path)
-    assert [path.name for path in tmp_path.iterdir()] == [BEST_FILE]
+    restore_best(checkpoint(tmp_path, best), tmp_path)
+    assert {path.name for path in tmp_path.iterdir()} == {BEST_FILE, "checkpoints"}
 
 
 def test_best_model_of_an_abandoned_attempt_is_replaced(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     best = write(tmp_path / "c" / BEST_FILE, 2)
     ahead = write(folder / BEST_FILE, 5)
-    restore_best(checkpoint(tmp_path / "c", best), folder, folder)
+    saved = checkpoint(folder, best, tmp_path / "c" / BEST_FILE)
+    restore_best(saved, folder)
     assert read_validation(folder / BEST_FILE) == best
     assert read_validation(folder / "best-epoch-5.safetensors") == ahead
     # A new best model replaces the file without changing the checkpoint's copy.
     write(folder / BEST_FILE, 7)
-    assert read_validation(tmp_path / "c" / BEST_FILE) == best
+    assert read_validation(saved.directory / BEST_FILE) == best
+
+
+def test_damaged_best_model_is_reported_and_not_restored(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    best = write(tmp_path / "model", 2)
+    saved = checkpoint(tmp_path, best, tmp_path / "model")
+    DAMAGE["longer"](saved.directory / BEST_FILE)
+    restore_best(saved, tmp_path)
+    assert not (tmp_path / BEST_FILE).exists()
+    assert f"{BEST_FILE} is damaged" in caplog.text
 
 
 def test_checkpoint_links_the_best_model_at_snapshot_time(tmp_path: Path) -> None:
@@ -79,9 +95,9 @@ def test_checkpoint_links_the_best_model_at_snapshot_time(tmp_path: Path) -> Non
 def test_new_output_directory_gets_the_best_model(tmp_path: Path) -> None:
     best = write(tmp_path / "old" / BEST_FILE, 2)
     (tmp_path / "new").mkdir()
-    restore_best(checkpoint(tmp_path / "c", best), tmp_path / "old", tmp_path / "new")
+    restore_best(checkpoint(tmp_path / "old", best), tmp_path / "new")
     assert read_validation(tmp_path / "new" / BEST_FILE) == best
-    restore_best(checkpoint(tmp_path / "c", None), tmp_path / "old", tmp_path / "new")
+    restore_best(checkpoint(tmp_path / "old", None), tmp_path / "new")
     assert not (tmp_path / "new" / BEST_FILE).exists(), "nothing was validated yet"
 
 

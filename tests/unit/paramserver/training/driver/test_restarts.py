@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import SlicesLost
-from paramserver.training.driver import restarts as restarts_module
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.driver.restarts import drive
@@ -73,7 +72,7 @@ async def test_stop_during_checkpoint_read_prevents_restart(
 ) -> None:
     driver, result = FailingDriver(plan, tmp_path, 1), Result("r", "iris")
     monkeypatch.setattr(
-        restarts_module, "latest_resume", lambda *_: setattr(driver, "_stop_reason", "SIGTERM")
+        Plan, "latest_resume", lambda *_: setattr(driver, "_stop_reason", "SIGTERM")
     )
     with pytest.raises(SlicesLost, match="start it again"):
         await drive(driver, result, lambda _: None, restarts=3)
