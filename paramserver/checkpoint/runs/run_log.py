@@ -9,7 +9,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from paramserver.checkpoint.log import READ_BYTES, CheckpointLog, LogPosition
+from paramserver.checkpoint.log import READ_BYTES, CheckpointLog, LogPosition, parse_position
 from paramserver.checkpoint.manifest import FileDigest, Manifest
 from paramserver.checkpoint.runs.saved import (
     BEST_FILE,
@@ -65,9 +65,17 @@ class RunLog:
         """Return the positions of the run's checkpoints, the newest first. Some may be damaged."""
         return [at for at in self.checkpoints.listing().checkpoints if at.segment >= self._since]
 
-    def latest(self) -> Checkpoint | None:
-        """Return the run's newest valid checkpoint, if it has any; raises like `newest_valid`."""
-        return newest_valid(self.checkpoints, self.positions())
+    def latest(self, start: Checkpoint | None = None) -> Checkpoint | None:
+        """Return the run's newest valid checkpoint, if it has any; raises like `newest_valid`.
+
+        If this driver has resumed from ``start``, any later checkpoints of other drivers belong to an
+        abandoned attempt. They are ignored, also in a fallback.
+        """
+        positions = self.positions()
+        if start is not None:
+            earlier = {parse_position(start.manifest.folder)[0], *start.older}
+            positions = [at for at in positions if at.segment == self.segment or at in earlier]
+        return newest_valid(self.checkpoints, positions)
 
     def write_file(
         self, folder: str, path: Path, on_progress: OnProgress = lambda _: None

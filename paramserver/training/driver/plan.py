@@ -144,7 +144,7 @@ class Plan(Generic[T]):
         """
         if self.log is None or (self.resume is not None and self.log.newest is None):
             return self.resume
-        checkpoint = self.log.latest()
+        checkpoint = self.log.latest(self.resume.checkpoint if self.resume else None)
         return Resume(checkpoint) if checkpoint is not None else self.resume
 
     def resume_command(self, output: Path, *options: str) -> str | None:

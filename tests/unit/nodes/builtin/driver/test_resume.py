@@ -27,7 +27,7 @@ def stored(**changes: Any) -> Any:
     del recipe["model"]["input_shape"], recipe["device"]["memory"], recipe["device"]["tune"]
     recipe["train"].update(changes)
     spec, run = SimpleNamespace(recipe=recipe, runs_script=False), {"learning_rate": None}
-    return SimpleNamespace(spec=spec, run=run, directory=Path("somewhere"))
+    return SimpleNamespace(spec=spec, run=run, directory=Path("somewhere"), home=Path())
 
 
 def test_missing_keys_get_their_defaults() -> None:
