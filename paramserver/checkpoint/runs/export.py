@@ -75,22 +75,24 @@ class ModelExport:
 
     def _add(self, index: int, number: int, content: bytes) -> None:
         tensors, (start, stop) = decode(content), self._spec.bounds[index : index + 2]
+        found = {name: (array.dtype.name, array.shape) for name, array in tensors.items()}
+        if not number:
+            is_valid = found.get(WEIGHTS_TENSOR) == ("float32", (stop - start,))
+        else:
+            shape = tensors["records"].shape if "records" in tensors else ()
+            expected = {"keys": ("uint64", shape[:1]), "records": ("float32", shape)}
+            is_valid = len(shape) == 2 and found == expected
+        if not is_valid:
+            raise BadCheckpoint(f"the stored weights of slice {index} do not match their table")
         with self._access():
             if self._end > MAX_IN_MEMORY:
                 self._spool.rollover()
             if number:
-                self._offsets[index, number] = (
-                    self._spool.seek(self._end),
-                    tensors["records"].shape[1],
-                )
+                self._offsets[index, number] = self._spool.seek(self._end), shape[1]
                 self._end += sum(self._spool.write(tensors[n].data) for n in ("keys", "records"))
-            elif (weights := tensors.get(WEIGHTS_TENSOR)) is None or weights.nbytes != 4 * (
-                stop - start
-            ):
-                raise BadCheckpoint(f"the stored weights of slice {index} do not match their table")
             else:
                 self._spool.seek(4 * start)
-                self._spool.write(weights.data)
+                self._spool.write(tensors[WEIGHTS_TENSOR].data)
 
     def weights(self) -> Floats:
         """Return the dense weights, float32 [size]. Large ones are memory-mapped. Blocks."""
