@@ -31,7 +31,7 @@ async def log_cluster_events(peer: PeerContext) -> None:
     """Log membership, coordinator and run events as `peer` observes them, until cancelled."""
     coordinator, runs, view = peer.coordinator, peer.runs, peer.view
     membership = MembershipLog(peer.me.name, coordinator.host, peer.config.cluster.session_timeout)
-    run_logs: dict[str, RunLog] = {}
+    run_logs: dict[str, AttemptLog] = {}
     loop, next_poll, cluster_map = asyncio.get_running_loop(), 0.0, view.map
 
     def map_changed() -> bool:
@@ -58,7 +58,7 @@ async def log_cluster_events(peer: PeerContext) -> None:
             del run_logs[name]
         for name, document in documents.items():
             if name not in run_logs:
-                run_logs[name] = RunLog(partial(write, name))
+                run_logs[name] = AttemptLog(partial(write, name))
             run_logs[name].update((name, cluster_map.runs[name].attempt), document)
         await view.changes.until(map_changed, POLL_INTERVAL)  # a run may be shorter than one poll
 
@@ -113,7 +113,7 @@ class MembershipLog:
         )
 
 
-class RunLog:
+class AttemptLog:
     """Writes the start, the events and the outcome of each attempt of a run.
 
     Args:
