@@ -256,7 +256,8 @@ class FakeShard:
 
     def snapshot(self) -> tuple[Floats, list[tuple[int, int]]]:
         """Return the current state of the slices; see `copy_pinned`."""
-        assert self.run(work := self.pin()) == [None]
+        work = self.pin()
+        assert self.run(work) == [None]
         return self.copy_pinned(work)
 
     def weights(self) -> Floats:

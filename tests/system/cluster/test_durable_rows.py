@@ -13,7 +13,7 @@ import pytest
 
 from paramserver import Client
 from paramserver.base.identity import new_identity
-from paramserver.checkpoint.tables import transfer
+from paramserver.checkpoint.slices import files
 from paramserver.client.sparse import SparseTableClient
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import BadCheckpoint, ShardFull
@@ -26,7 +26,7 @@ IDS = np.arange(600) << 40
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "PART_BYTES", 1500)
+    monkeypatch.setattr(files, "FILE_BYTES", 1500)
     monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
 
 
@@ -116,10 +116,10 @@ async def test_rows_that_are_damaged_or_do_not_fit_are_not_restored(tmp_path: Pa
     async with durable(tmp_path, 1, shard_memory=10_000) as (_, client):
         with pytest.raises(ShardFull, match=r"cluster\.shard_memory"):
             await client.open_sparse_table("t")
-    for part in await asyncio.to_thread(lambda: [*tmp_path.rglob("0002-000001.safetensors")]):
+    for part in await asyncio.to_thread(lambda: [*tmp_path.rglob("0002-0001.safetensors")]):
         part.write_bytes(part.read_bytes()[:-1] + b"?")
     async with durable(tmp_path, 1) as (_, client):
-        with pytest.raises(BadCheckpoint, match=r"0002-000001\.safetensors is damaged"):
+        with pytest.raises(BadCheckpoint, match=r"0002-0001\.safetensors is damaged"):
             await client.open_sparse_table("t")
 
 

@@ -12,6 +12,13 @@ import numpy as np
 import pytest
 
 from paramserver.base.arrays import Floats
+from paramserver.checkpoint.messages import (
+    LoadSlices,
+    PendingFile,
+    PinSlices,
+    RelayFile,
+    WriteSlices,
+)
 from paramserver.client.connect import Client, connect
 from paramserver.client.table import TableClient
 from paramserver.cluster.messages import CreateTable
@@ -22,6 +29,7 @@ from paramserver.errors import (
     ConnectionLost,
     Evicted,
     NonFinite,
+    NotReady,
     OutOfMemory,
     ParamserverError,
     Quarantined,
@@ -38,8 +46,6 @@ from paramserver.shard.messages import (
     Pull,
     Push,
     PushSums,
-    ReadSnapshot,
-    Restore,
 )
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import SECRET, cluster
@@ -175,9 +181,12 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
     fresh = np.zeros(10, np.float32)
     await rig.client.create_table("fresh", fresh)
     attempts: list[tuple[Any, Floats]] = [
-        (Restore("t", slices, [(-5, 0)] * len(slices)), ONE),
-        (Restore("t", slices, [(1 << 60, 0)] * len(slices)), ONE),
-        (Restore("t", slices, [(0, 0)]), ONE),
+        (LoadSlices("t", "c", "f", slices, [(-5, 0, [])] * len(slices)), ONE),
+        (LoadSlices("t", "c", "f", slices, [(1 << 60, 0, [])] * len(slices)), ONE),
+        (LoadSlices("t", "c", "../f", slices, [(0, 0, [])] * len(slices)), ONE),
+        (WriteSlices("t", "c", "../f", 0), ONE[:0]),
+        (RelayFile("t", "c", PendingFile(0, 0, 1 << 40)), ONE),
+        (RelayFile("t", "c", PendingFile(-1, 0, 0)), ONE),
         (rig.push(sequence=-1), ONE),
         (rig.push(acknowledged_below=1), ONE),
         (rig.push(sequence=1 << 20), ONE),
@@ -193,8 +202,7 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
         (Initialize("t", [slices[0]] * len(slices)), ONE),
         (Pull("t", [slices[0]] * 2, None), ONE[:0]),
         (Pull("t", slices, 3), ONE[:0]),
-        (ReadSnapshot("t", slices, 3), ONE[:0]),
-        (ReadSnapshot("t", [], None), ONE[:0]),
+        (PinSlices("t", "c", slices, target=-1), ONE[:0]),
     ]
     for message, body in attempts:
         for _ in range(3):
@@ -202,6 +210,15 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
                 await rig.send(message, body)
             assert isinstance(caught.value, BadMessage | Rejected), (message, caught.value)
             assert "internal error" not in str(caught.value)
+        assert rig.held == 0, message
+    for message, error in (  # the table belongs to no run, and has no storage
+        (LoadSlices("t", "c", "f", slices, [(0, 0, [])] * len(slices)), WrongAttempt),
+        (PinSlices("t", "c", slices), WrongAttempt),
+        (WriteSlices("t", "c", "f", 0), NotReady),
+        (RelayFile("t", "c", PendingFile(0, 0, 0)), NotReady),
+    ):
+        with pytest.raises(error):
+            await rig.send(message, ONE)
         assert rig.held == 0, message
     assert (await table.pull() == 0).all()
     await table.push(ONE)

@@ -14,7 +14,7 @@ import pytest
 from nodes.builtin.driver.resume import resume_plan
 from nodes.builtin.driver.task import RecipeTask
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.runs.files import load
+from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.config.spec.groups import ParameterGroup
 from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
@@ -77,7 +77,7 @@ async def test_result_is_bit_identical_across_workers_and_a_raised_step_limit(
     assert (early[FROZEN:] != expected[FROZEN:]).any()
     limit_to(7)
     assert result.checkpoint is not None
-    plan = resume_plan(load(Path(result.checkpoint)), plan_of(recipe), tmp_path)
+    plan = resume_plan(load_latest(Path(result.checkpoint)), plan_of(recipe))
     async with cluster(shards=1, workers=2, wrap=wraps) as running:
         resumed = plan.spec(workers=2, min_workers=2, min_shards=1)
         _, found = await running.train(plan, resumed, tmp_path, lambda _: None)

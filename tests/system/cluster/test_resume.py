@@ -7,14 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from nodes.builtin.driver.resume import resume_plan
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, Checkpoint, load
-from paramserver.checkpoint.runs.snapshots import SnapshotClient, TableState
+from paramserver.checkpoint.runs.saved import Checkpoint, load_latest
 from paramserver.client.routing import Router
+from paramserver.client.table import TableClient
 from paramserver.training.result import Result
+from tests.harness.checkpoints import checkpoints_of
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 from tests.harness.coordination_clusters import put_config
 
@@ -41,9 +43,7 @@ async def resume_run(
 ) -> tuple[Result, Floats]:
     """Resume a run from a checkpoint on a new cluster."""
     plan = plan_of(recipe)
-    plan = replace(
-        plan, run=checkpoint.spec.name, resume=resume_plan(checkpoint, plan, output).resume
-    )
+    plan = replace(plan, run=checkpoint.spec.name, resume=resume_plan(checkpoint, plan).resume)
     spec = plan.spec(workers=workers, min_workers=workers, min_shards=shards)
     async with cluster(shards=shards, workers=workers, device="auto") as running:
         return await running.train(plan, spec, output, lambda _: None)
@@ -54,8 +54,7 @@ async def train_with_checkpoints(
 ) -> tuple[Result, Floats, list[Checkpoint]]:
     """Train a recipe; return the result, the final weights and all retained checkpoints."""
     result, weights = await train(recipe, output, shards=2, workers=2, device="auto")
-    directories = sorted((output / CHECKPOINTS_DIR).iterdir())
-    return result, weights, [load(directory) for directory in directories]
+    return result, weights, checkpoints_of(output)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +137,7 @@ async def test_resumed_asp_run_counts_every_example_once(
         result, _ = await resume_run(recipe, one, tmp_path / f"again{number}", shards=1, workers=3)
         assert (result.status, result.epochs) == ("done", 4)
         assert result.examples == baseline.examples
-        ahead = int(one.versions[:, 0].max()) - one.run["steps"]
+        ahead = max(stored.updates for stored in one.manifest.slices) - one.run["steps"]
         assert 0 <= ahead * 64 <= result.repeated_examples
         assert result.repeated_examples <= (ahead + 3) * 64
 
@@ -162,7 +161,7 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
     longer = recipe_of(train__epochs=4, train__microbatches=2)
     _, expected = await train(longer, tmp_path / "2", shards=1, workers=1, device="auto")
     plan = plan_of(longer)
-    resume = resume_plan(checkpoints[-1], plan, tmp_path / "3").resume
+    resume = resume_plan(checkpoints[-1], plan).resume
     plan = replace(plan, run=baseline.run, resume=resume)
     spec = plan.spec(workers=2, min_workers=2, min_shards=1)
     async with cluster(shards=1, workers=2, device="auto") as running:
@@ -172,19 +171,15 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         await put_config(host.coordinator.records, spec.name, spec.model_dump(mode="json"))
         assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 30.0)
         await put_config(host.coordinator.records, dead.name, dead.model_dump(mode="json"))
-        client = SnapshotClient(
+        client = TableClient(
             Router(host.pool, host.maps, dead.table_name, dead.attempt, timeout=5.0), host.me
         )
-        other = TableState.empty(dead.table)
-        for array in other.arrays:
-            array[:] = 0
-        other.versions[:] = 0
-        await client.restore(other, timeout=5.0)
+        await client.initialize(np.zeros(dead.table.size, np.float32))
         result, again = await running.train(plan, spec, tmp_path / "3", lambda _: None)
         assert (result.status, result.epochs) == ("done", 4)
     assert digest(again) == digest(expected)
     assert digest(again) != digest(weights)
-    assert load(Path(str(result.checkpoint))).spec.attempt == dead.attempt + 1
+    assert load_latest(Path(str(result.checkpoint))).spec.attempt == dead.attempt + 1
 
 
 async def test_resume_with_a_different_batch_size_and_learning_rate(tmp_path: Path) -> None:
@@ -203,6 +198,6 @@ async def test_resume_with_a_different_batch_size_and_learning_rate(tmp_path: Pa
         seen.add((result.steps, digest(weights)))
     ((steps, _),) = seen
     assert steps > baseline.steps
-    last = load(Path(str(result.checkpoint)))
-    again = resume_plan(last, plan_of(other), tmp_path / "2").resume
+    last = load_latest(Path(str(result.checkpoint)))
+    again = resume_plan(last, plan_of(other)).resume
     assert again.batch_size == 32, "the resumed run's checkpoint must be resumable"

@@ -12,7 +12,7 @@ from nodes.builtin.driver.resume import recipe_of as resumed_recipe
 from nodes.builtin.driver.session import TrainingSession
 from nodes.run.session import record_outcome
 from paramserver.base.wording import redirect_echo
-from paramserver.checkpoint.runs.files import load_latest
+from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.errors import NotReady
 from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.training.result import Result
@@ -29,7 +29,7 @@ def content(directory: Path) -> dict[str, bytes]:
 
 async def resume(directory: Path, address: str, *sets: str) -> Result:
     """Resume a run on the cluster at ``address``, as the CLI does."""
-    checkpoint = load_latest(directory, print)
+    checkpoint = load_latest(directory)
     recipe = resumed_recipe(checkpoint, sets, {})
     result = Result(run=checkpoint.spec.name, recipe=recipe.name)
     session = TrainingSession(result, join=address, checkpoint=checkpoint)

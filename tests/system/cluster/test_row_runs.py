@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import threading
-from collections.abc import AsyncIterator
-from dataclasses import replace
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -13,21 +13,22 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.log import CheckpointLog
+from paramserver.checkpoint.manifest import slice_file_name
 from paramserver.checkpoint.rows import MappedRows, add_rows
-from paramserver.checkpoint.runs import checkpointer, row_transfer
-from paramserver.checkpoint.runs.files import (
+from paramserver.checkpoint.runs.saved import (
     MODEL_FILE,
-    STATE_FILE,
     attempt_and_step,
-    list_checkpoints,
-    load,
     load_latest,
+    newest_manifest,
 )
-from paramserver.checkpoint.runs.row_state import write_rows
-from paramserver.checkpoint.runs.row_transfer import PinnedRows
+from paramserver.checkpoint.slices import files, writer
+from paramserver.checkpoint.slices.relay import RelayedFiles
+from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.checkpoint.tensors import write_safetensors
-from paramserver.config.spec.rows import RowBlock, RowsSpec, coalesce
-from paramserver.errors import BadCheckpoint, ShardFull
+from paramserver.config.spec.rows import RowsSpec, coalesce
+from paramserver.errors import BadCheckpoint, ShardFull, StorageFailed
 from paramserver.shard.rows import scan
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.driver.plan import Plan, Resume
@@ -35,6 +36,7 @@ from paramserver.training.result import Result
 from paramserver.training.task import Task
 from paramserver.training.worker.table import WorkerTable
 from tests.harness import row_runs
+from tests.harness.checkpoints import DAMAGE, checkpoints_of
 from tests.harness.cluster import until
 from tests.harness.row_runs import (
     BATCH,
@@ -52,17 +54,27 @@ STEPS = 30
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make each slice take several requests, as a large one does."""
-    monkeypatch.setattr(row_transfer, "CHUNK_BYTES", 2000)
+    """Make each slice take several files, as a large one does."""
+    monkeypatch.setattr(files, "FILE_BYTES", 2000)
     monkeypatch.setattr(scan, "CHUNK_BYTES", 100)
 
 
 def hashes(result: Result) -> list[str]:
+    """Return the hashes of a run's model, and of the weights and state in its last checkpoint.
+
+    The hashes do not depend on how the rows are split into files.
+    """
     assert result.status == "done", result.error
     assert result.model_file is not None
     assert result.checkpoint is not None
-    files = Path(result.checkpoint) / MODEL_FILE, Path(result.checkpoint) / STATE_FILE
-    return [*map(sha256, (result.model_file, *files))]
+    checkpoint, hashers = load_latest(Path(result.checkpoint)), defaultdict(hashlib.sha256)
+    for index, stored in enumerate(checkpoint.manifest.slices):
+        for number, file in enumerate(stored.files):
+            for name, array in files.decode(
+                checkpoint.read(slice_file_name(index, number))
+            ).items():
+                hashers[file.store, name].update(array.tobytes())
+    return [sha256(result.model_file), *(hashers[key].hexdigest() for key in sorted(hashers))]
 
 
 @pytest.fixture(scope="module")
@@ -74,9 +86,8 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Result:
     return asyncio.run(train())
 
 
-def resuming(checkpoint: Path, output: Path, task: RowTask | None = None) -> Plan[Task]:
-    plan = (task or RowTask()).plan()
-    return replace(plan, resume=Resume.load(load(checkpoint), plan.task, output))
+def resuming(checkpoint: Path, task: RowTask | None = None) -> Plan[Task]:
+    return (task or RowTask()).plan(resume=Resume(load_latest(checkpoint)))
 
 
 def test_the_best_model_has_the_rows_that_were_validated(undisturbed: Result) -> None:
@@ -139,6 +150,12 @@ async def test_ids_are_read_once_and_during_the_previous_push(
     assert hashes(result) == hashes(undisturbed)
 
 
+def is_requested(cluster: RowCluster) -> bool:
+    """Return True if all slices wait to be pinned at a later step than 3."""
+    works: Any = [follow.__self__ for slice_ in cluster.slices() for follow in slice_.on_publish]
+    return len(works) == 6 and all(work._target > 3 for work in works)
+
+
 class Periodic:
     """Keeps a run at step 3 until its shards expect to take a snapshot at a later one."""
 
@@ -149,13 +166,8 @@ class Periodic:
         assert step < 3 or self.requested.wait(60)
 
     async def train(self, cluster: RowCluster, output: Path) -> Result:
-        def is_requested() -> bool:
-            slices = cluster.slices()
-            steps = [s._snapshot_request.step for s in slices if s._snapshot_request is not None]
-            return len(steps) == 6 and min(steps) > 3
-
         async def release() -> None:
-            await until(is_requested)
+            await until(lambda: is_requested(cluster))
             self.requested.set()
 
         plan = RowTask().plan(checkpoint_interval=0.0)
@@ -168,21 +180,21 @@ async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
     periodic = Periodic()
     async with row_cluster(3, 2, periodic.on_step, replicas=2) as cluster:
 
-        async def write_late(pinned: PinnedRows, *arguments: Any) -> None:
-            if (updates := pinned.slices[0][1]) > 3:
+        async def write_late(*arguments: Any, weights_only: bool) -> Any:
+            if (updates := arguments[-1].updates) > 3 and not weights_only:
                 await until(lambda: all(s.n >= min(updates + 8, STEPS) for s in cluster.slices()))
-            await write_rows(pinned, *arguments)
+            return await files.write_slice(*arguments, weights_only=weights_only)
 
         with monkeypatch.context() as patch:
-            patch.setattr(checkpointer, "write_rows", write_late)
+            patch.setattr(writer, "write_slice", write_late)
             result = await periodic.train(cluster, tmp_path / "first")
     assert hashes(result) == hashes(undisturbed)
-    saved = [load(path) for path in list_checkpoints(tmp_path / "first" / "checkpoints")]
+    saved = checkpoints_of(tmp_path / "first")
     early = min((one for one in saved if one.step > 3), key=lambda one: one.step)
     assert early.step < STEPS
     async with row_cluster(2, 1, replicas=2) as cluster:
         output = tmp_path / "second"
-        result = await cluster.train(resuming(early.directory, output), output)
+        result = await cluster.train(resuming(early.directory), output)
     assert hashes(result) == hashes(undisturbed)
 
 
@@ -190,19 +202,17 @@ async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
 async def test_the_final_rows_are_read_again_if_a_shard_fails(
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocks, stopped = PinnedRows.blocks, []
+    write, stopped = files.FolderFiles.write, []
     async with row_cluster(2, 1, replicas=2) as cluster:
 
-        async def fail_midway(
-            pinned: PinnedRows, store: int, *rest: Any
-        ) -> AsyncIterator[RowBlock]:
-            if store == 3 and not stopped:  # the counters, which only a checkpoint has
-                stopped.append(await cluster.stop(cluster.shards[0]))
+        async def fail_midway(folder: Any, index: int, number: int, pieces: Any) -> None:
+            if number and not stopped:
+                stopped.append(asyncio.create_task(cluster.stop(cluster.shards[0])))
+                await asyncio.shield(stopped[0])
                 assert not (tmp_path / MODEL_FILE).exists()
-            async for block in blocks(pinned, store, *rest):
-                yield block
+            await write(folder, index, number, pieces)
 
-        monkeypatch.setattr(PinnedRows, "blocks", fail_midway)
+        monkeypatch.setattr(files.FolderFiles, "write", fail_midway)
         result = await cluster.train(RowTask().plan(), tmp_path)
     assert stopped
     assert hashes(result) == hashes(undisturbed)
@@ -229,7 +239,7 @@ async def test_a_run_restarts_from_its_rows_when_slices_are_lost(
             await cluster.stop(next(shard for shard in cluster.shards if shard.store.tables))
             lost.set()
 
-        plan = resuming(load_latest(tmp_path, print).directory, tmp_path)
+        plan = resuming(tmp_path)
         result, _ = await asyncio.gather(cluster.train(plan, tmp_path, restarts=1), lose_a_shard())
     assert result.restarts == 1
     assert hashes(result) == hashes(undisturbed)
@@ -237,25 +247,22 @@ async def test_a_run_restarts_from_its_rows_when_slices_are_lost(
 
 @pytest.mark.long
 async def test_shards_with_storage_checkpoint_and_restore_a_runs_rows(
-    undisturbed: Result, tmp_path: Path
+    undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    holds, output = {3: threading.Event(), STEPS - 1: threading.Event()}, tmp_path / "run"
+    holds, output = {3: threading.Event(), STEPS - 1: threading.Event()}, tmp_path / "storage/run"
+    monkeypatch.delattr(RelayedFiles, "read")
 
     def on_step(step: int) -> None:
         assert step not in holds or holds[step].wait(60)
 
     async with row_cluster(2, 1, on_step, storage=str(tmp_path / "storage")) as cluster:
 
-        def is_requested() -> bool:
-            cuts: Any = [s.on_publish for s in cluster.slices() if s.on_publish is not None]
-            return len(cuts) == 6 and all(cut.__self__._target > 3 for cut in cuts)
-
         def is_stored() -> bool:
-            newest = list_checkpoints(output / "checkpoints")[:1]
-            return any(attempt_and_step(one)[1] > 3 and one.suffix == ".stored" for one in newest)
+            newest = newest_manifest(output)
+            return newest is not None and attempt_and_step(newest.folder)[1] > 3
 
         async def lose_a_shard() -> None:
-            await until(is_requested)
+            await until(lambda: is_requested(cluster))
             holds[3].set()
             await until(is_stored)
             await cluster.stop(next(shard for shard in cluster.shards if shard.store.tables))
@@ -265,6 +272,52 @@ async def test_shards_with_storage_checkpoint_and_restore_a_runs_rows(
         result, _ = await asyncio.gather(training, lose_a_shard())
     assert result.restarts == 1
     assert hashes(result) == hashes(undisturbed)
+
+
+@pytest.mark.parametrize("in_storage", [False, True])
+async def test_a_run_falls_back_from_a_damaged_slice(
+    undisturbed: Result, tmp_path: Path, caplog: pytest.LogCaptureFixture, in_storage: bool
+) -> None:
+    """Shards that have loaded the intact slices of the damaged checkpoint must not keep them."""
+    output, settings = tmp_path / "run", {"storage": str(tmp_path)} if in_storage else {}
+    async with row_cluster(2, 1, **settings) as cluster:
+        await cluster.train(RowTask(epochs=1).plan(), output)
+        await cluster.train(resuming(output, RowTask(epochs=2)), output)
+        path = load_latest(output).directory / slice_file_name(5, 1)
+        DAMAGE["flipped"](path)
+        result = await cluster.train(resuming(output), output)
+    assert hashes(result) == hashes(undisturbed)
+    assert f"{path} is damaged" in caplog.text
+    assert "falling back to the checkpoint of step 10, which repeats 10 steps" in caplog.text
+
+
+async def test_the_driver_relays_files_for_shards_whose_storage_fails(
+    undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost = CheckpointLog(LocalDirectory(tmp_path / "not mounted"))
+    monkeypatch.setattr(StorageCalls, "run_log", lambda _, path: path and lost)
+    async with row_cluster(2, 1, storage=str(tmp_path)) as cluster:
+        await cluster.train(RowTask(epochs=1).plan(), output := tmp_path / "run")
+        result = await cluster.train(resuming(output), output)
+    assert hashes(result) == hashes(undisturbed)
+
+
+async def test_a_full_disk_is_trimmed_to_two_checkpoints_and_the_model_is_still_written(
+    undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise StorageFailed("No space left on device")
+
+    async with row_cluster(1, 1) as cluster:
+        await cluster.train(RowTask(epochs=1).plan(), tmp_path)
+        for _ in range(2):
+            await cluster.train(resuming(tmp_path, RowTask(epochs=2)), tmp_path)
+        *older, _ = (one.directory for one in checkpoints_of(tmp_path))
+        monkeypatch.setattr(files.FolderFiles, "write", fail)
+        with pytest.raises(StorageFailed, match="No space left"):
+            await cluster.train(resuming(tmp_path), tmp_path)
+    assert [folder.exists() for folder in older] == [False, True]
+    assert sha256(tmp_path / MODEL_FILE) == hashes(undisturbed)[0]
 
 
 @pytest.mark.parametrize("consistency", ["bsp", pytest.param("asp", marks=pytest.mark.long)])
@@ -281,14 +334,14 @@ async def test_a_full_shard_stops_the_run_with_a_checkpoint(
         assert "\n" not in result.error
         assert result.checkpoint is not None
         checkpoint = Path(result.checkpoint)
-        assert 0 < load(checkpoint).step < STEPS
+        assert 0 < load_latest(checkpoint).step < STEPS
         members = cluster.host.coordinator.members.current.values()
         assert sum("worker" in member.roles for member in members) == 2
     async with row_cluster(1, 1, shard_memory=18_000) as cluster:
         with pytest.raises(ShardFull, match=r"cluster\.shard_memory"):
-            await cluster.train(resuming(checkpoint, tmp_path, task), tmp_path)
+            await cluster.train(resuming(checkpoint, task), tmp_path)
     async with row_cluster(1, 1) as cluster:
-        result = await cluster.train(resuming(checkpoint, tmp_path, task), tmp_path)
+        result = await cluster.train(resuming(checkpoint, task), tmp_path)
     assert result.epochs == 3
     assert consistency != "bsp" or hashes(result) == hashes(undisturbed)
 
@@ -314,6 +367,4 @@ def test_a_checkpoint_does_not_resume_with_other_sparse_tables(
     assert undisturbed.checkpoint is not None
     task = RowTask(rows={**ROWS, "users": RowsSpec(dim=3)})
     with pytest.raises(BadCheckpoint, match="its sparse tables have other"):
-        resuming(Path(undisturbed.checkpoint), tmp_path, task).spec(
-            workers=1, min_workers=1, min_shards=1
-        )
+        resuming(Path(undisturbed.checkpoint), task).spec(workers=1, min_workers=1, min_shards=1)

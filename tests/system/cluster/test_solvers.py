@@ -13,17 +13,21 @@ from typing import Any
 import numpy as np
 import pytest
 
+from nodes.builtin.driver.resume import resume_plan
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.solvers.distributed.checks import check_solver
 from nodes.builtin.solvers.distributed.state import SolverState
 from nodes.builtin.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.runs.files import load
+from paramserver.checkpoint.runs.saved import load_latest
+from paramserver.checkpoint.slices import files
 from paramserver.errors import ConfigurationError
+from paramserver.shard.pinning import load_snapshot
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.driver import Driver
 from paramserver.training.task import Compute, StepResult
 from paramserver_kernels.factory import open_engine
+from tests.harness.checkpoints import weights_of
 from tests.harness.cluster import (
     cluster,
     create_run_directory,
@@ -105,7 +109,7 @@ async def test_stopped_run_resumes_bit_identically(
     assert (result.status, result.stopped_because) == ("stopped", "enough")
     assert result.checkpoint is not None
     again, weights = await resume_run(
-        recipe, load(Path(result.checkpoint)), tmp_path / "2", shards=2, workers=2
+        recipe, load_latest(Path(result.checkpoint)), tmp_path / "2", shards=2, workers=2
     )
     baseline, expected = await train(recipe, tmp_path / "3", shards=1, workers=1, device="auto")
     assert result.steps < baseline.steps
@@ -128,7 +132,7 @@ async def test_resuming_a_finished_run_only_evaluates(
     assert baseline.checkpoint is not None
     began = time.monotonic()
     again, weights = await resume_run(
-        recipe, load(Path(baseline.checkpoint)), tmp_path / "2", shards=1, workers=1
+        recipe, load_latest(Path(baseline.checkpoint)), tmp_path / "2", shards=1, workers=1
     )
     assert time.monotonic() - began < recipe.cluster.recovery_timeout, (
         "must not wait for a solver that has finished"
@@ -173,7 +177,7 @@ async def test_resume_with_higher_limits_matches_an_uninterrupted_run(
     assert short.checkpoint is not None
     longer = recipe(after)
     again, weights = await resume_run(
-        longer, load(Path(short.checkpoint)), tmp_path / "2", shards=1, workers=1
+        longer, load_latest(Path(short.checkpoint)), tmp_path / "2", shards=1, workers=1
     )
     baseline, expected = await train(longer, tmp_path / "3", shards=1, workers=1, device="auto")
     assert short.steps < baseline.steps <= again.steps
@@ -218,10 +222,11 @@ async def test_run_ending_without_workers_keeps_the_best_iterate(
             drivers[0].stop("enough")
         result, _ = await training
     assert (result.status, result.exit_code) == (("stopped", 0) if stopped else ("failed", 75))
-    directory = Path(str(result.checkpoint))
-    state, weights = SolverState.read(directory), final_weights(directory)
+    checkpoint = load_latest(Path(str(result.checkpoint)))
+    state, weights = SolverState.read(checkpoint), final_weights(tmp_path / "run")
     assert state is not None
     assert state.values is not None
+    assert (state.best_weights(weights_of(checkpoint)) == weights).all()
     assert state.values["point"]["objective"] == result.objective
     compute = ModelCompute(
         open_engine("numpy"), plan.task.model, plan.task.dataset, seed=1, max_batch=1438
@@ -230,6 +235,38 @@ async def test_run_ending_without_workers_keeps_the_best_iterate(
     penalized = weights[: 64 * 10].astype(float)
     assert result.objective == pytest.approx(found + 0.05 * penalized @ penalized, rel=1e-5)
     assert result.loss == pytest.approx(found / 1438, rel=1e-5)
+
+
+@pytest.mark.parametrize("step", [4, 6], ids=["between minibatches", "in a line search"])
+async def test_run_that_ended_during_a_pass_resumes_from_its_best_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
+    class Failing(Overflowing):
+        def gradient(self, *where: Any) -> StepResult:
+            if where[-1].step >= step:
+                raise ConfigurationError("its device is out of memory")
+            return self._compute.gradient(*where)
+
+    def load_a_trial_point(table: Any, slice_: Any, snapshot: Any, rows: Any) -> None:
+        tensors = {**snapshot.tensors, "weights": snapshot.tensors["weights"] + 1}
+        load_snapshot(table, slice_, replace(snapshot, tensors=tensors), rows)
+
+    keys = {**SOLVER, "epochs": 6, "batch_size": 719, "local_steps": 4}
+    recipe = recipe_of(model={"layers": [{"units": 10}]}, train=keys)
+    baseline, expected = await train(recipe, tmp_path / "baseline", shards=1, workers=1)
+    monkeypatch.setattr(files, "load_snapshot", load_a_trial_point)
+    plan, models = plan_of(recipe), []
+    # The second attempt ends before its first pass, and must hand the best weights on.
+    for wrap in (Failing, Failing, lambda compute: compute):
+        async with cluster(shards=1, workers=1, wrap={"worker-1": wrap}) as running:
+            spec = plan.spec(workers=1, min_workers=1, min_shards=1)
+            result, weights = await running.train(plan, spec, tmp_path / "run", lambda _: None)
+        assert result.status == ("failed" if wrap is Failing else "done")
+        models.append(weights)
+        plan = resume_plan(load_latest(tmp_path / "run"), plan)
+    assert (models[0] == models[1]).all()
+    assert result.objective == baseline.objective
+    assert (weights == expected).all()
 
 
 @pytest.mark.parametrize("ending", ["stopped", "failed"])

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.checkpoint.runs.files import load_latest
+from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.errors import TryAgain
 from paramserver.scheduler.messages import Heartbeat, Report, StopRun, WatchRun
 from paramserver.training.driver.driver import Driver
@@ -40,7 +40,7 @@ async def test_applied_but_unreported_steps_are_checkpointed(tmp_path: Path) -> 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         result, weights = await running.train(plan, spec, tmp_path, on_progress, drivers.append)
     assert (result.status, result.stopped_because) == ("stopped", "enough")
-    saved = load_latest(tmp_path, print)
+    saved = load_latest(tmp_path)
     assert saved.run["steps"] == result.steps > reported[-1]
     alone = train_reference(recipe, 1, "numpy", steps=saved.run["steps"])
     assert np.allclose(weights, alone, atol=1e-5)

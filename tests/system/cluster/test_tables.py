@@ -14,9 +14,7 @@ import pytest
 
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
-from paramserver.checkpoint.runs.snapshots import SnapshotClient
 from paramserver.client.connect import Client, open_client
-from paramserver.client.routing import Router
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
@@ -56,14 +54,8 @@ class LossyProxy(Proxy):
             await sink.drain()
 
 
-class SnapshotLibrary(Client):
-    """A client that can snapshot and restore tables, as the driver of a run does."""
-
-    async def open(self, name: str) -> SnapshotClient:
-        entry = await self._find(name)
-        return SnapshotClient(
-            Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout), self._me
-        )
+class EmptyTables(Client):
+    """A client that can create a table without weights."""
 
     async def create_empty(self, name: str) -> None:
         spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES).model_dump(mode="json")
@@ -81,7 +73,7 @@ def shard(**keys: Any) -> Peer:
 
 
 @contextlib.asynccontextmanager
-async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotLibrary, LossyProxy]]:
+async def behind_proxy(timeout: float) -> AsyncIterator[tuple[EmptyTables, LossyProxy]]:
     """Run a shard that is reachable only through a proxy, and a client connected to it."""
     async with shard(advertise=ADVERTISED).running() as peer:
         port = peer.address.rpartition(":")[2]
@@ -89,28 +81,23 @@ async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotLibrary, L
         address = await proxy.start()
         try:
             async with open_client(
-                SnapshotLibrary, [address], cluster="local", secret=SECRET, timeout=timeout
+                EmptyTables, [address], cluster="local", secret=SECRET, timeout=timeout
             ) as client:
                 yield client, proxy
         finally:
             await proxy.close()
 
 
-async def calls_of(client: SnapshotLibrary) -> dict[str, Callable[[], Awaitable[Any]]]:
+async def calls_of(client: EmptyTables) -> dict[str, Callable[[], Awaitable[Any]]]:
     """Return every call of a client and its tables."""
     table = await client.create_table("t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES)
     await client.create_table("old", ONES, min_slice_bytes=MIN_SLICE_BYTES)
     await client.create_empty("empty")
-    await client.create_empty("copy")
-    reader, copy = await client.open("t"), await client.open("copy")
     empty = await client.open_table("empty")
-    state = await reader.snapshot(None)
     return {
         "push": lambda: table.push(ONES),
         "pull": table.pull,
         "initialize": lambda: empty.initialize(ONES),
-        "snapshot": lambda: reader.snapshot(None),
-        "restore": lambda: copy.restore(state, timeout=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),
         "create_table": lambda: client.create_table("new", ONES, min_slice_bytes=MIN_SLICE_BYTES),
@@ -127,8 +114,8 @@ async def test_every_call_retries_refused_connections() -> None:
             back = loop.call_later(0.2, setattr, proxy, "refuses", False)
             await call()
             assert loop.time() >= back.when(), f"{name} sent no request"
-        assert await client.tables() == dict.fromkeys(("copy", "empty", "new", "t"), SIZE)
-        for name, value in {"t": 0, "copy": 1, "empty": 1, "new": 1}.items():
+        assert await client.tables() == dict.fromkeys(("empty", "new", "t"), SIZE)
+        for name, value in {"t": 0, "empty": 1, "new": 1}.items():
             assert (await (await client.open_table(name)).pull() == value).all(), name
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.errors import StorageFailed
 from tests.harness.checkpoints import forged, manifest_path, save
 from tests.harness.command import error_line, run_in_process
 
@@ -63,7 +64,6 @@ def test_train_refuses_to_start_peers_in_an_existing_cluster(
         (["config", "check", "/dev/zero"], "it is a device, not a file"),
         (["train", "iris", "--data", "PIPE", "--set=data.source=csv"], "it is a pipe, not a file"),
         (["predict", "PIPE", "rows.csv"], "it is a pipe, not a file"),
-        (["train", "--resume", "."], ".json: it is a pipe, not a file"),
         (["worker", "--join", "127.0.0.1:1", "--secret-file", "PIPE"], "it is a pipe, not a file"),
     ],
 )
@@ -71,11 +71,15 @@ def test_pipes_and_devices_are_not_read(
     tmp_path: Path, arguments: list[str], expected: str
 ) -> None:
     os.mkfifo(tmp_path / "pipe")
-    if "--resume" in arguments:
-        (manifest := manifest_path(save(tmp_path, 1))).unlink()
-        os.mkfifo(manifest)
     given = [str(tmp_path / "pipe") if one == "PIPE" else one for one in arguments]
     assert expected in fails(2, *given, cwd=tmp_path)
+
+
+def test_pipe_in_a_checkpoint_is_not_read(tmp_path: Path) -> None:
+    (manifest := manifest_path(save(tmp_path, 1))).unlink()
+    os.mkfifo(manifest)
+    line = fails(StorageFailed.exit_code, "train", "--resume", ".", cwd=tmp_path)
+    assert f"{manifest.name}: it is a pipe, not a file" in line
 
 
 def test_forged_checkpoint_is_a_one_line_error(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.messages import PinSlices
 from paramserver.checkpoint.slices.writer import SliceWriter
 from paramserver.config.spec.table import Optimizer
@@ -162,7 +163,9 @@ async def test_dropped_table_stops_waiting_for_memory(
             assert released.is_set()
 
 
-async def test_pinning_behind_a_stalled_step_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retries_behind_a_stalled_step_pin_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     short = inject_oom(monkeypatch)
     short[0] = True
     shard = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
@@ -172,17 +175,17 @@ async def test_pinning_behind_a_stalled_step_times_out(monkeypatch: pytest.Monke
     view = Mock(map=Mock(tables={"t": Mock(storage=None)}))
     async with running_applier() as applier:
         closing = applier.submit(shard.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
-        writer = SliceWriter(shard.store, applier, view, Mock(), Mock(), timeout=0.05)
-        message = PinSlices("t", "c", [SliceRef(index, 7) for index in range(3)], target=1)
-        request = Request(cast(Any, None), message, None, 1, attempt=1)
-        for _ in range(2):
-            async with asyncio.timeout(10.0):
-                answer = await writer._pin(request)
-            assert answer.message.versions == [(0, 0)] * 3
-        assert len(applier._queue) == 2, "retries must not pile up"
+        writer = SliceWriter(shard.store, applier, view, Mock(), Mock(), timeout=60.0)
+        refs, tries = [SliceRef(index, 7) for index in range(3)], []
+        for name in ("first", "second"):
+            request = Request(cast(Any, None), PinSlices("t", name, refs), None, 1, attempt=1)
+            tries.append(asyncio.create_task(writer._pin(request)))
+            await asyncio.sleep(0)
         short[0] = False
         await closing
-        assert (await writer._pin(request)).message.versions == [(1, 1)] * 3
+        assert (await tries[1]).message.versions == [(1, 1)] * 3
+        assert [len(slice_.on_publish) for slice_ in shard.slices] == [1, 1, 1]
+        await cancel_and_wait(tries[0])
 
 
 async def test_small_work_runs_inline_unless_its_table_is_busy() -> None:

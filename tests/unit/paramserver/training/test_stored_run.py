@@ -76,7 +76,7 @@ def saved_by(writer: RunWriter) -> tuple[float, str]:
 
 
 def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
-    """Replace a driver before one call of its second checkpoint and sync; return False if it has no such call."""
+    """Replace a driver before one call of its second save; return False if it has no such call."""
     (root / "storage").mkdir(parents=True)
     storage, stored = Freezing(root / "storage"), StoredRun(LocalDirectory(root / "storage"), "run")
     stored.submit(SUBMISSION, None, 0.0)
