@@ -16,6 +16,7 @@ from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Notifier
 from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import (
     BlobUnavailable,
+    InvalidDocument,
     LockLost,
     NotReady,
     ParamserverError,
@@ -131,6 +132,8 @@ class DriverHost:
             return None
         state = await call(run.state)
         tenure, claim = await call(run.latest_tenure)  # second, so that a takeover is never missed
+        if state is None and (await call(run.checkpoints.listing)).checkpoints:
+            raise InvalidDocument(f"run {run.name} has checkpoints, but its state is missing")
         if state is None or (state.ended and state.tenure == tenure):
             self._exits.pop(run.name, None)
             records = peer.coordinator.records

@@ -24,12 +24,18 @@ The checkpoints are not among these files. Their log commits and fences them lik
 
 When a run is deleted, the claim of its highest tenure remains. It fences the run's old drivers from a
 later run with the same name.
+
+Damage to one file neither changes, ends nor hides a run. Parts are named by their hashes. A state has a
+checksum, and both it and the open marker have a copy, whose key ends in ``.copy``. A claim that is lost
+or unreadable has no owner, so a shard begins the next tenure, which is always safe.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
+import time
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -42,6 +48,8 @@ from paramserver.config import FrozenModel
 from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
 from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Tenure
 
+log = logging.getLogger(__name__)
+
 M = TypeVar("M", bound=BaseModel)
 
 ROOT = "detached"
@@ -53,8 +61,10 @@ The states are deleted late, so that a run whose deletion was interrupted is sti
 PART_BYTES = 4 << 20
 MAX_STATE_BYTES = 1 << 16
 MAX_ERROR_CHARS = 500
+COPY = ".copy"
 
 _LEVEL = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,200}"
+_RUN = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
 CHECKPOINT_PREFIX = "checkpoint/"
 """The prefix of the files of a checkpoint that is submitted or downloaded."""
 MANIFEST_FILE = f"{CHECKPOINT_PREFIX}manifest.json"
@@ -110,7 +120,7 @@ class RunState(FrozenModel):
         failures: Drivers that crashed or gave up since that checkpoint.
     """
 
-    format: Literal["paramserver-detached/3"] = "paramserver-detached/3"
+    format: Literal["paramserver-detached/4"] = "paramserver-detached/4"
     run: RunName
     tenure: Tenure
     first_tenure: Tenure = 0
@@ -149,6 +159,10 @@ def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
         raise InvalidDocument(f"{what} is invalid: {where:.100}: {first['msg']:.200}") from None
 
 
+def _checksummed(document: bytes) -> bytes:
+    return document + f"\n{content_hash(document)}".encode()
+
+
 def part_of(content: bytes, tenure: int) -> Part:
     """Return the `Part` that identifies ``content`` when the driver of ``tenure`` stores it."""
     return Part(tenure, content_hash(content), len(content))
@@ -170,21 +184,25 @@ def already_training(run: str) -> UserError:
 
 def open_runs(storage: Directory) -> list[str]:
     """Return the names of the open runs: those that are unfinished, or not yet cleaned up."""
-    return [key.split("/")[2] for key in storage.list(f"{ROOT}/open") if key.endswith("/0")]
+    keys = storage.list(f"{ROOT}/open")
+    return sorted({key.split("/")[2] for key in keys if key.removesuffix(COPY).endswith("/0")})
 
 
 def recent_states(storage: Directory) -> list[RunState]:
     """Return the states of the unfinished runs and of the most recent runs, the oldest first."""
     tenures: dict[str, int] = {}
     for key in storage.list(f"{ROOT}/states"):
-        if found := re.fullmatch(rf"{ROOT}/states/([^/]+)/([0-9]+)", key):
+        if found := re.fullmatch(rf"{ROOT}/states/({_RUN})/([0-9]{{1,9}})", key.removesuffix(COPY)):
             tenures[found[1]] = max(tenures.get(found[1], 0), int(found[2]))
     states: list[RunState] = []
     for name, tenure in tenures.items():
         try:
             states += filter(None, [StoredRun(storage, name).state(tenure)])
-        except InvalidDocument:
-            continue  # the shards log it
+        except InvalidDocument as error:  # listed last among the ended runs, so that it is seen
+            lost = RunState(
+                run=name, tenure=tenure, submitted=time.time(), submission=part_of(b"?", 0)
+            )
+            states.append(lost.updated(status="failed", error=str(error)))
     states.sort(key=lambda state: (not state.ended, state.submitted))
     return sorted(states[-MAX_LISTED_RUNS:], key=lambda state: state.submitted)
 
@@ -205,28 +223,51 @@ class StoredRun:
 
     def _last_in(self, folder: str) -> int:
         """Return the highest tenure that has a file in ``folder``, or 0 if none has."""
-        leaves = (key.rpartition("/")[2] for key in self._storage.list(self._key(folder)))
+        leaves = (
+            key.rpartition("/")[2].removesuffix(COPY)
+            for key in self._storage.list(self._key(folder))
+        )
         return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
 
-    def _read(self, model: type[M], folder: str, tenure: int) -> M | None:
-        content = self._storage.read(key := self._key(folder, tenure), MAX_STATE_BYTES)
-        return parse(model, content, key) if content is not None else None
+    def _write_twice(self, key: str, content: bytes) -> None:
+        """Write a file's copy and then the file, so that the copy is never the older of the two."""
+        self._storage.write(key + COPY, content)
+        self._storage.write(key, content)
 
     def latest_tenure(self) -> tuple[int, Claim]:
         """Return the highest tenure and its claim; 0 if there is none."""
-        tenure = self._last_in("tenures")
-        return tenure, self._read(Claim, "tenures", tenure) or Claim(owner=None)
+        tenure = max(self._last_in("states"), self._last_in("tenures"))
+        if (
+            content := self._storage.read(key := self._key("tenures", tenure), MAX_STATE_BYTES)
+        ) is not None:
+            try:
+                return tenure, parse(Claim, content, key)
+            except InvalidDocument as error:
+                log.warning("%s", error)
+        return tenure, Claim(owner=None)
 
     def state(self, tenure: int | None = None) -> RunState | None:
-        """Return the run's state, or that of one tenure; None if there is none."""
+        """Return the run's state, or that of one tenure; None if there is none.
+
+        Raises:
+            InvalidDocument: Neither the state's file nor its copy is intact.
+        """
         tenure = tenure if tenure is not None else self._last_in("states")
-        state = self._read(RunState, "states", tenure)
-        if state is not None and (state.run, state.tenure) != (self.name, tenure):  # moved by hand
-            key = self._key("states", tenure)
-            raise InvalidDocument(
-                f"{key} is invalid: it is tenure {state.tenure} of run {state.run}"
-            )
-        return state
+        key, damage = self._key("states", tenure), None
+        for one in (key, key + COPY):
+            if (content := self._storage.read(one, MAX_STATE_BYTES)) is None:
+                continue
+            document, path = content.rpartition(b"\n")[0], f"{self._storage.location}/{one}"
+            if content == _checksummed(document):
+                state = parse(RunState, document, path)
+                if (state.run, state.tenure) == (self.name, tenure):  # unless it was moved by hand
+                    if damage:
+                        log.warning("%s: using its copy", damage)
+                    return state
+            damage = f"{path} is damaged"
+        if damage:
+            raise InvalidDocument(f"{damage}: restore it from a backup, or delete run {self.name}")
+        return None
 
     def write_state(self, state: RunState) -> None:
         """Write the state of a tenure.
@@ -234,7 +275,9 @@ class StoredRun:
         Raises:
             LockLost: A later tenure has begun, so the write may have no effect.
         """
-        self._storage.write(self._key("states", state.tenure), state.model_dump_json().encode())
+        self._write_twice(
+            self._key("states", state.tenure), _checksummed(state.model_dump_json().encode())
+        )
         self.check_tenure(state.tenure)
 
     def check_tenure(self, tenure: int) -> None:
@@ -285,7 +328,7 @@ class StoredRun:
                 waits_for="a driver" if driver is None else None,
             )
             self.write_state(state)
-        self._storage.write(self._key("open", 0), b"")
+        self._write_twice(self._key("open", 0), b"")
         return state
 
     def has_inputs(self, submission: Part) -> bool:
@@ -300,7 +343,7 @@ class StoredRun:
     def request_stop(self) -> None:
         """Ask the current and all later drivers to stop."""
         self._storage.write(self._key("stop"), b"")
-        self._storage.write(self._key("open", 0), b"")  # in case its submission was interrupted
+        self._write_twice(self._key("open", 0), b"")  # in case its submission was interrupted
 
     def stop_requested(self) -> bool:
         """Return True after `request_stop`."""
@@ -312,9 +355,9 @@ class StoredRun:
         Raises:
             LockLost: It has been submitted again.
         """
-        inputs = self._storage.list(self._key("inputs"))
+        inputs, marker = self._storage.list(self._key("inputs")), self._key("open", 0)
         self.check_tenure(tenure)
-        self._storage.delete([*inputs, self._key("stop"), self._key("open", 0)])
+        self._storage.delete([*inputs, self._key("stop"), marker + COPY, marker])
 
     def release(self, tenure: int) -> None:
         """Delete the files of a run whose driver was the process that submitted it.
