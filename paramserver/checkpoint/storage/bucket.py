@@ -18,7 +18,6 @@ REQUEST_TIMEOUT = timedelta(days=7)
 """Replaces obstore's 30 s for a whole request: a slow download is not a failure."""
 STREAM_BYTES = 64 << 10
 MAX_REASON_CHARS = 300
-MAX_DOCUMENT_BYTES = 32 << 20
 _VARIABLES = {
     "s": "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL",
     "g": "GOOGLE_APPLICATION_CREDENTIALS",
@@ -34,14 +33,6 @@ class ObjectInfo(NamedTuple):
     size: int
     etag: str | None
     modified: str
-
-
-class SmallObject(NamedTuple):
-    """A small object's content, its version for `Bucket.write_if`, and its Unix time of writing."""
-
-    content: bytes
-    version: dict[str, Any]
-    modified: float
 
 
 class Bucket:
@@ -121,32 +112,12 @@ class Bucket:
             source = iter(lambda: reader.submit(lambda: next(pieces, b"")).result(), b"")
             self._store.put(key, source, chunk_size=size, max_concurrency=transfers)
 
-    def read_document(self, key: str) -> SmallObject | None:
-        """Read an object, truncated at about `MAX_DOCUMENT_BYTES`; return None if there is none."""
-        with self._errors(key):
-            try:
-                reply = self._store.get(key)
-            except FileNotFoundError as error:
-                if "NoSuchBucket" in str(error):
-                    raise
-                return None
-            meta, content = reply.meta, bytearray()
-            for piece in reply.stream(STREAM_BYTES):
-                content += memoryview(piece)
-                if len(content) > MAX_DOCUMENT_BYTES:
-                    break
-        version = {name: meta[name] for name in ("e_tag", "version") if meta[name] is not None}
-        return SmallObject(bytes(content), version, meta["last_modified"].timestamp())
-
-    def write_if(self, key: str, content: bytes, version: dict[str, Any] | None) -> bool:
-        """Write an object only if its current version is ``version``; return True if it was written.
-
-        If ``version`` is None, the object is written only if it does not exist yet.
-        """
+    def create(self, key: str, content: bytes) -> bool:
+        """Write an object unless it exists; return True if it was written."""
         errors = self._obstore.exceptions
         conflicts = errors.AlreadyExistsError, errors.PreconditionError
         with self._errors(key), contextlib.suppress(*conflicts):
-            self._store.put(key, content, mode=version or "create", use_multipart=False)
+            self._store.put(key, content, mode="create", use_multipart=False)
             return True
         return False
 

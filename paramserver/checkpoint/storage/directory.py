@@ -365,7 +365,7 @@ class BucketDirectory(Directory):
     @_bucket_errors()
     def create(self, key: str, content: bytes) -> bool:
         """See `Directory.create`. After a lost reply it may return False although it wrote."""
-        return self._bucket.write_if(self._prefix + key, content, None)
+        return self._bucket.create(self._prefix + key, content)
 
     @_bucket_errors()
     def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
