@@ -62,6 +62,7 @@ class RowTask:
     epochs: int = 3
     consistency: Consistency = "bsp"
     rows: Mapping[str, RowsSpec] = field(default_factory=lambda: ROWS)
+    row_slices: int = 6
 
     def plan(self, **changes: Any) -> Plan[Task]:
         """Return the plan of a run that checkpoints only at its end, unless ``changes`` say so."""
@@ -75,7 +76,7 @@ class RowTask:
             consistency=self.consistency,
             microbatches=2 if self.consistency == "bsp" else 1,
             rows=dict(self.rows),
-            row_slices=6,
+            row_slices=self.row_slices,
         )
         return RunSpec(
             name=name,

@@ -1,0 +1,24 @@
+"""Each object of a table's and of a run's checkpoints is damaged in turn, in a real S3 server."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.harness.file_damage import DAMAGES
+from tests.harness.minio import BUCKET
+from tests.system.cluster.test_damaged_files import check_run, check_table
+
+pytestmark = [pytest.mark.usefixtures("minio"), pytest.mark.parametrize("how", DAMAGES)]
+
+
+async def test_a_table_is_restored_or_refused(how: str, caplog: pytest.LogCaptureFixture) -> None:
+    await check_table(f"s3://{BUCKET}/damaged-table-{how}", how, caplog)
+
+
+async def test_a_run_resumes_or_says_that_it_falls_back(
+    tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    storage = f"s3://{BUCKET}/damaged-run-{how}"
+    await check_run(storage, f"{storage}/run", how, tmp_path, caplog)
