@@ -57,7 +57,7 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
     arguments = [*TRAIN, "--peers", "2", "--set", "checkpoint.every=0.3", "--output", "out"]
     hold = Hold(tmp_path, gradients=100)
     with Running("paramserver", *arguments, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
-        running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
+        running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("log/*.ack")))
         signal_all(running.children().values(), signal.SIGKILL)
         hold.release()
         code, result = running.finish()
@@ -76,7 +76,7 @@ def test_restart_excludes_a_drained_peer(tmp_path: Path, by_command: bool) -> No
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     checkpoints = ("--set", "checkpoint.every=0.3", "--output", "out")
     with Running("paramserver", *arguments, *checkpoints, cwd=tmp_path, **THROTTLED_ENV) as running:
-        running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
+        running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("log/*.ack")))
         peers = running.children()
         if by_command:
             (name,) = set(re.findall(r"run (digits-[\w-]+):", running.stderr))

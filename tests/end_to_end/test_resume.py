@@ -13,7 +13,7 @@ import pytest
 
 from nodes.builtin.models.file import read_model
 from nodes.builtin.recipe.loading import load_recipe
-from paramserver.checkpoint.runs.files import load_latest
+from paramserver.checkpoint.runs.saved import load_latest
 from tests.harness.cluster import train_reference
 from tests.harness.process import (
     SLOW_WORKERS,
@@ -71,7 +71,7 @@ def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_dela
                 raise AssertionError(
                     f"the run finished after only {killed} kills: {running.stderr}"
                 )
-        if made.is_dir() and any(made.glob("[!.]*")):
+        if any(made.glob("log/*.ack")):
             command = ["train", "--json", "--resume", "killed", *frequent]
     check_undisturbed(tmp_path, result, epochs)
 
@@ -88,7 +88,7 @@ def check_undisturbed(tmp_path: Path, result: dict[str, Any], epochs: int) -> No
 def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path) -> None:
     hold, epochs = Hold(tmp_path, gradients=100), 4
     first = (*DIGITS, "--epochs", str(epochs), "--output", "killed", "--peers", "2")
-    often, saved = ("--set", "checkpoint.every=0.2"), "killed/checkpoints/[!.]*"
+    often, saved = ("--set", "checkpoint.every=0.2"), "killed/checkpoints/log/*.ack"
     with Running(
         "paramserver", *first, *often, cwd=tmp_path, **SLOW_WORKERS, **hold.env
     ) as running:
@@ -96,7 +96,7 @@ def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path) 
         early = {*tmp_path.glob(saved)}
         running.wait_until(lambda: bool({*tmp_path.glob(saved)} - early))
         kill_all(running)
-    assert 0 < load_latest(tmp_path / "killed", print).step < epochs * 45
+    assert 0 < load_latest(tmp_path / "killed").step < epochs * 45
     done = run("paramserver", "train", "--json", "--resume", "killed", "--peers", "1", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     check_undisturbed(tmp_path, json.loads(done.stdout), epochs)

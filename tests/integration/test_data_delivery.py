@@ -111,7 +111,7 @@ def test_run_from_s3_survives_kills_and_the_loss_of_its_cache(
 
     def kill_after_a_checkpoint(*arguments: str) -> None:
         def checkpoints() -> set[Path]:
-            return {*tmp_path.glob("run/checkpoints/[!.]*")}
+            return {*tmp_path.glob("run/checkpoints/log/*.ack")}
 
         before, often = checkpoints(), ("--set", "checkpoint.every=1")
         with Running("paramserver", *arguments, *often, cwd=tmp_path, **THROTTLED_ENV) as running:

@@ -17,7 +17,7 @@ from paramserver.errors import StorageFailed
 from tests.harness.durable import GRADIENT, TIMEOUT, count_pushes, open_counter, shards
 from tests.harness.minio import BUCKET
 from tests.unit.paramserver.checkpoint.storage.test_directory import check_directory
-from tests.unit.paramserver.checkpoint.tables.test_log import check_fencing
+from tests.unit.paramserver.checkpoint.test_log import check_fencing
 
 pytestmark = pytest.mark.usefixtures("minio", "no_orphans")
 

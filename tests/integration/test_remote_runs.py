@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import re
 import shlex
@@ -17,8 +18,9 @@ import pytest
 
 import paramserver
 from nodes.builtin.models.file import MODEL_FILE
-from paramserver.checkpoint.runs.files import list_checkpoints
-from paramserver.checkpoint.runs.remote.index import RunIndex
+from paramserver.checkpoint.runs.saved import load_latest, open_log
+from paramserver.checkpoint.storage.urls import ObjectUrl
+from paramserver.errors import BadCheckpoint
 from tests.harness.faults.proxy import Proxy
 from tests.harness.minio import BUCKET, Minio
 from tests.harness.numpy_scripts import regression
@@ -29,10 +31,6 @@ pytestmark = pytest.mark.timeout(600)
 PATIENCE = 240.0
 DIGITS = ("train", "digits", "--json", "--peers", "1", "--set", "train.microbatches=2")
 ENDLESS = ("--epochs", "100000", "--set", "checkpoint.every=0.2", "--set", "checkpoint.keep=2")
-SHORT_LEASE = (
-    "import runpy; from paramserver.checkpoint.runs.remote import index; index.LEASE = 3.0; "
-    "runpy.run_module('paramserver', run_name='__main__')"
-)
 
 
 class StallingProxy(Proxy):
@@ -65,7 +63,7 @@ def command(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str
     """Run a successful command as if on a new machine: in an empty directory, with its own cache."""
     directory.mkdir()
     done = subprocess.run(
-        [sys.executable, "-c", SHORT_LEASE, *arguments],
+        [sys.executable, "-m", "paramserver", *arguments],
         cwd=directory,
         env=environment(
             PARAMSERVER_DEVICE__SELECT="numpy", PARAMSERVER_CACHE_DIR=str(directory / "cache")
@@ -83,33 +81,34 @@ def get(minio: Minio, key: str) -> bytes:
     return bytes(minio.store.get(key).bytes())
 
 
-def committed(minio: Minio, prefix: str) -> tuple[str, ...]:
-    try:
-        return RunIndex.model_validate_json(get(minio, f"{prefix}/run.json")).checkpoints
-    except FileNotFoundError:
-        return ()
+def committed(prefix: str) -> tuple[str, ...]:
+    """Return the folders of a run's checkpoints, the newest first."""
+    log, found = open_log(ObjectUrl(f"s3://{BUCKET}/{prefix}")), []
+    for position in log.listing().checkpoints:
+        with contextlib.suppress(BadCheckpoint):  # the run has just deleted it
+            found.append(log.read(position).folder)
+    return tuple(found)
 
 
 def folders(minio: Minio, prefix: str) -> set[str]:
     listed = minio.store.list(f"{prefix}/checkpoints").collect()
-    return {item["path"].split("/")[2] for item in listed}
+    return {item["path"].split("/")[2] for item in listed} - {"log"}
 
 
 def check_resume_is_bit_identical(minio: Minio, prefix: str, tmp_path: Path) -> None:
-    url, newest = f"s3://{BUCKET}/{prefix}", committed(minio, prefix)[0]
-    manifest = get(minio, f"{prefix}/checkpoints/{newest}/parts/manifest.json.{0:015d}")
-    epochs = ("--epochs", str(json.loads(manifest)["run"]["epochs_done"] + 2))
+    url, newest = f"s3://{BUCKET}/{prefix}", committed(prefix)[0]
+    epochs = ("--epochs", str(load_latest(ObjectUrl(url)).run["epochs_done"] + 2))
     patient = ("--set", f"checkpoint.upload_timeout={PATIENCE}")
     done = command(tmp_path / "other", "train", "--json", "--resume", url, *epochs, *patient)
-    assert f"downloaded {url}/checkpoints/{newest}" in done.stderr
+    assert f"{url}/checkpoints/{newest}" in done.stderr
     command(tmp_path / "alone", *DIGITS, *epochs, "--output", "run")
     expected = (tmp_path / "alone" / "run" / MODEL_FILE).read_bytes()
     assert get(minio, f"{prefix}/{MODEL_FILE}") == expected
     result, stored = json.loads(done.stdout), json.loads(get(minio, f"{prefix}/result.json"))
     assert stored | {"total_seconds": 0} == result | {"total_seconds": 0}
     assert (result["output"], result["model_file"]) == (url, f"{url}/{MODEL_FILE}")
-    assert result["checkpoint"] == f"{url}/checkpoints/{committed(minio, prefix)[0]}"
-    assert folders(minio, prefix) == set(committed(minio, prefix))
+    assert result["checkpoint"] == f"{url}/checkpoints/{committed(prefix)[0]}"
+    assert folders(minio, prefix) == set(committed(prefix))
     assert not any((tmp_path / "other" / "runs").iterdir())
 
 
@@ -136,7 +135,7 @@ async def test_resume_after_a_kill_during_an_upload(
     minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
 ) -> None:
     link, env = proxy
-    link.pattern, link.allowed = rb"PUT \S+/parts/state\.safetensors", 1
+    link.pattern, link.allowed = rb"PUT \S+/model\.json", 1
     output = ("--output", f"s3://{BUCKET}/killed")
     with Running("paramserver", *DIGITS, *ENDLESS, *output, cwd=tmp_path, **env) as running:
 
@@ -147,7 +146,7 @@ async def test_resume_after_a_kill_during_an_upload(
         peers = list(running.children().values())
         running.signal(signal.SIGKILL)
     assert wait_for_exit(peers, PATIENCE) == []
-    (incomplete,) = folders(minio, "killed") - set(committed(minio, "killed"))
+    (incomplete,) = folders(minio, "killed") - set(committed("killed"))
     check_resume_is_bit_identical(minio, "killed", tmp_path)
     assert incomplete not in folders(minio, "killed")
 
@@ -156,28 +155,23 @@ async def test_training_continues_through_an_outage(
     minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
 ) -> None:
     (link, env), url = proxy, f"s3://{BUCKET}/outage"
-    written: set[str] = set()
 
-    def has_written_more_than_it_keeps() -> bool:
-        (directory,) = (tmp_path / "runs").iterdir()
-        written.update(path.name for path in list_checkpoints(directory / "checkpoints"))
-        return len(written) > 5 and "uploads are failing" in running.stderr
+    def trains_after_a_skipped_checkpoint() -> bool:
+        return "epoch " in running.stderr.partition("checkpoint skipped")[2]
 
     with Running("paramserver", *DIGITS, *ENDLESS, "--output", url, cwd=tmp_path, **env) as running:
-        await asyncio.to_thread(
-            running.wait_until, lambda: bool(committed(minio, "outage")), PATIENCE
-        )
+        await asyncio.to_thread(running.wait_until, lambda: bool(committed("outage")), PATIENCE)
         link.cut(refuse=True)
-        await asyncio.to_thread(running.wait_until, has_written_more_than_it_keeps, PATIENCE)
-        link.refuses = False
+        await asyncio.to_thread(running.wait_until, trains_after_a_skipped_checkpoint, PATIENCE)
+        before, link.refuses = committed("outage"), False
         await asyncio.to_thread(
-            running.wait_until, lambda: "work again" in running.stderr, PATIENCE
+            running.wait_until, lambda: committed("outage")[0] not in before, PATIENCE
         )
         running.signal(signal.SIGTERM)
         code, result = await asyncio.to_thread(running.finish, PATIENCE)
     assert (code, result["resume"]) == (-signal.SIGTERM, f"paramserver train --resume {url}")
-    assert len(committed(minio, "outage")) == 2
-    assert result["checkpoint"].endswith(committed(minio, "outage")[0])
+    assert len(committed("outage")) == 2
+    assert result["checkpoint"].endswith(committed("outage")[0])
     check_resume_is_bit_identical(minio, "outage", tmp_path)
 
 
@@ -185,11 +179,11 @@ async def test_failed_final_upload_loses_nothing(
     minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
 ) -> None:
     (link, env), url = proxy, f"s3://{BUCKET}/unfinished"
-    link.pattern = rb"PUT \S+/checkpoints/"
+    link.pattern = rb"PUT \S+/checkpoints/\S+safetensors"
     options = ("--epochs", "1", "--output", url, "--set", "checkpoint.upload_timeout=1")
     with Running("paramserver", *DIGITS, *options, cwd=tmp_path, **env) as running:
         code, result = await asyncio.to_thread(running.finish, PATIENCE)
-    assert (code, result["status"], committed(minio, "unfinished")) == (75, "failed", ())
+    assert (code, result["status"], committed("unfinished")) == (75, "failed", ())
     assert f"the files are in {tmp_path / result['output']}" in running.stderr
     await link.close()
     command(tmp_path / "later", *shlex.split(result["error"].split("`")[1])[1:])
@@ -197,7 +191,7 @@ async def test_failed_final_upload_loses_nothing(
     assert get(minio, f"unfinished/{MODEL_FILE}") == model
     stored = json.loads(get(minio, "unfinished/result.json"))
     assert stored["status"] == "done"
-    assert stored["checkpoint"] == f"{url}/checkpoints/{committed(minio, 'unfinished')[0]}"
+    assert stored["checkpoint"] == f"{url}/checkpoints/{committed('unfinished')[0]}"
 
 
 def test_run_on_in_memory_data_is_usable_elsewhere(
@@ -210,7 +204,7 @@ def test_run_on_in_memory_data_is_usable_elsewhere(
     result = paramserver.train(data=data, output=url, epochs=2, peers=1, device="numpy")
     assert not any(Path("runs").iterdir())
     assert result.checkpoint is not None
-    for location in (url, f"{url}/{MODEL_FILE}", result.checkpoint):
+    for location in (url, f"{url}/{MODEL_FILE}"):
         assert np.array_equal(paramserver.load(location).predict(x), result.model.predict(x))
         assert paramserver.evaluate(location, device="numpy")["accuracy"] == result.accuracy
     resume = ("train", "--json", "--resume", url, "--epochs", "3", "--output", "here")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.checkpoint.runs.files import load_latest
+from paramserver.checkpoint.runs.saved import load_latest
 from tests.harness.process import (
     THROTTLED_ENV,
     Hold,
@@ -30,7 +30,7 @@ def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None
     assert (code, result["status"]) == (75, "stopped"), said
     assert "peer-0, which holds slices, is leaving" in result["stopped_because"]
     assert f"--resume {result['output']}" in said
-    saved = load_latest(tmp_path / result["output"], print)
+    saved = load_latest(tmp_path / result["output"])
     assert saved.spec.name == result["run"]
     assert saved.run["steps"] >= result["steps"] > 0
 
@@ -49,21 +49,18 @@ def test_sigterm_hands_off_slices(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_copied_checkpoint_includes_its_best_model(tmp_path: Path) -> None:
+def test_copied_checkpoints_include_the_best_model(tmp_path: Path) -> None:
     small = ("--peers", "1", "--device", "numpy")
     arguments = [*("train", "digits", "--epochs", "2", "--set", "data.validation=0.2"), *small]
     done = run("paramserver", *arguments, "--json", "--output", "one", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    (made,) = (tmp_path / "one" / "checkpoints").iterdir()
-    copy = shutil.copytree(made, tmp_path / "copy")
+    copy = shutil.copytree(tmp_path / "one" / "checkpoints", tmp_path / "copy" / "checkpoints")
     arguments = ["train", "--resume", str(copy), "--epochs", "3", "--json"]
     again = run("paramserver", *arguments, cwd=tmp_path)
     assert again.returncode == 0, again.stderr
-    directory = json.loads(again.stdout)["output"]
-    assert (tmp_path / directory / "best.safetensors").exists()
-    twice = run("paramserver", *arguments, cwd=tmp_path)
-    assert twice.returncode == 2, "must not overwrite a run that may be further along"
-    assert f"continue with --resume {directory}" in twice.stderr
+    assert json.loads(again.stdout)["output"] == str(copy.parent)
+    assert (copy.parent / "best.safetensors").exists()
+    assert load_latest(copy).step > load_latest(tmp_path / "one").step
 
 
 @pytest.mark.long  # tests/system/cluster/test_drain.py covers the drain
@@ -105,7 +102,7 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
         asked = run("paramserver", "runs", "checkpoint", cwd=tmp_path, **env)
         assert asked.returncode == 0, asked.stderr
         directory = Path(asked.stdout.strip())
-        assert (directory / "manifest.json").exists()
+        assert load_latest(directory).directory == directory
         output = directory.parent.parent
         for arguments in (["--resume", str(output)], ["digits", "--output", str(output)]):
             twice = run("paramserver", "train", *arguments, cwd=tmp_path, **env)

@@ -23,13 +23,15 @@ from nodes.builtin.data import load_dataset
 from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
 from nodes.builtin.recipe.loading import load_recipe
-from paramserver.checkpoint.runs.files import attempt_and_step
+from paramserver.checkpoint.manifest import slice_file_name
+from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage, open_storage
 from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
 from paramserver.training.detached.client import connect_stored_runs
 from paramserver.training.detached.stored import RunState, StoredRun
+from tests.harness.file_damage import flip, read_all
 from tests.harness.machines import NEAR_ADDRESS, two_machines
 from tests.harness.process import (
     SLOW_WORKERS,
@@ -152,40 +154,53 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
     tmp_path: Path, zookeeper: str, detached: bool
 ) -> None:
     hold, adam = Hold(tmp_path, gradients=30), "--set=train.optimizer=adam"
-    slices = tmp_path / "storage/local/runs"
+    stored, mine = tmp_path / "storage/local/detached", tmp_path / "storage/mine"
     with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
         # The new driver must not wait for shard-1, which never returns.
         patient = f"--set=cluster.recovery_timeout={10 * PATIENCE}"
-        options = ("--detach", patient) if detached else ("--output", "mine")
+        options = ("--detach", patient) if detached else ("--output", str(mine))
         with cluster.start("user", "train", *RECIPE, adam, OFTEN, *options) as training:
-            cluster.worker.wait_until(lambda: any(slices.glob("*")), PATIENCE)
-            name = next(slices.iterdir()).name
-
-            def is_saved() -> bool:
-                if detached:
-                    return cluster.state(name).checkpoint is not None
-                return any(tmp_path.glob("user/mine/checkpoints/[!.]*"))
-
-            cluster.worker.wait_until(is_saved, PATIENCE)
+            saved = "local/detached/checkpoints/*" if detached else "mine/checkpoints"
+            cluster.worker.wait_until(
+                lambda: any(tmp_path.glob(f"storage/{saved}/log/*.ack")), PATIENCE
+            )
+            name = next((stored / "states").iterdir()).name
             if not detached:
                 training.signal(signal.SIGKILL)
             for running in cluster.peers.values():
                 running.signal(signal.SIGKILL)
     if not detached:  # or the cluster would take the run over
-        shutil.rmtree(tmp_path / "storage/local/detached")
-        assert not any(tmp_path.glob("user/mine/checkpoints/*/state.safetensors"))
-        alone = run("paramserver", "train", "--resume", "mine", "--peers=1", cwd=tmp_path / "user")
-        assert alone.returncode == 2
-        assert "has its weights in cluster.storage" in alone.stderr
+        shutil.rmtree(stored)
     hold.release()
     address = zookeeper if detached else f"{zookeeper}/again"
     with standing(tmp_path, address, hold, shards=1) as cluster:
-        command = ("runs", "attach", name) if detached else ("train", "--resume", "mine")
+        command = ("runs", "attach", name) if detached else ("train", "--resume", str(mine))
         result = json.loads(cluster.command("user", *command, "--json").stdout)
-        assert attempt_and_step(Path(result["checkpoint"]))[0] > 1, "it started from scratch"
+        checkpoint = load_latest(tmp_path / "user" / result["checkpoint"])
+        assert checkpoint.spec.attempt > 1, "it started from scratch"
         assert sha256(tmp_path / "user" / result["model_file"]) == cluster.undisturbed(adam)
-        assert (tmp_path / "user" / result["checkpoint"] / "state.safetensors").is_file()
-        cluster.worker.wait_until(lambda: not slices.exists(), PATIENCE)
+
+
+def test_a_detached_run_falls_back_from_a_flipped_bit(tmp_path: Path, zookeeper: str) -> None:
+    hold = Hold(tmp_path, gradients=30)
+    with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
+        name = cluster.command("user", "train", *RECIPE, OFTEN, "--detach").stdout.strip()
+        log = StoredRun(cluster.storage, name).checkpoints
+        cluster.worker.wait_until(lambda: len(log.listing().acknowledged) > 1, PATIENCE)
+        drivers = [*children_of(cluster.peers["shard-0"].process.pid)]
+        signal_all([*drivers, *(one.process.pid for one in cluster.peers.values())], signal.SIGKILL)
+        assert not wait_for_exit(drivers, PATIENCE)
+    key = f"{log.read(log.listing().checkpoints[0]).folder}/{slice_file_name(0, 0)}"
+    log.directory.write(key, flip(read_all(log.directory)[key]))
+    cluster.storage.write(f"detached/states/{name}/{cluster.state(name).tenure}", b"")
+    hold.release()
+    with standing(tmp_path, f"{zookeeper}/again", hold, shards=1) as cluster:
+        attached = cluster.command("user", "runs", "attach", name, "--json")
+        assert f"{key} is damaged" in attached.stderr
+        assert "falling back" in attached.stderr
+        result = json.loads(attached.stdout)
+        assert load_latest(tmp_path / "user" / result["checkpoint"]).spec.attempt > 1
+        assert sha256(tmp_path / "user" / result["model_file"]) == cluster.undisturbed()
 
 
 @pytest.mark.long
@@ -308,11 +323,12 @@ def test_no_command_overwrites_later_training(tmp_path: Path, zookeeper: str) ->
         assert cluster.state(name) == done
         cluster.command("user", "runs", "download", name, "--output", "early")
         model = tmp_path / "user/early/model.safetensors"
-        (model.parent / f"checkpoints/{name}-2-{done.steps + 1:09d}").mkdir()
-        model.write_bytes(b"trained further")
+        further = ("train", "--resume", "early", "--epochs", "13", "--peers", "1")
+        assert run("paramserver", *further, cwd=tmp_path / "user", **NUMPY).returncode == 0
+        trained = sha256(model)
         refused = cluster.command("user", "runs", "download", name, "--output", "early", code=2)
         assert "ahead of the cluster's copy" in refused.stderr
-        assert model.read_bytes() == b"trained further"
+        assert sha256(model) == trained
         cluster.command("user", "runs", "delete", name, "--yes")
         assert [*cluster.storage.list("detached")] == [f"detached/tenures/{name}/{done.tenure + 1}"]
 

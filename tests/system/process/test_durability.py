@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import secrets
 import signal
@@ -16,6 +15,8 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.checkpoint.log import CheckpointLog
+from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.client.table import TableClient
 from paramserver.errors import ParamserverError, StorageFailed
 from tests.harness.command import run_in_process
@@ -74,18 +75,15 @@ async def cancel(*tasks: asyncio.Task[None]) -> None:
 def is_writing(disk: Path) -> bool:
     """Return True if a checkpoint has files, but no manifest yet."""
     with contextlib.suppress(FileNotFoundError):
-        newest = max((path.name for path in disk.glob("*/tables/*/slices/*")), default="")
+        newest = max((path.name for path in disk.glob("*/tables/*/[0-9]*")), default="")
         return newest[:17] > max((path.stem for path in disk.glob("*/*/*/log/*.json")), default="")
     return False
 
 
 def fill_up(disk: Path, leave: int) -> Path:
     """Fill the disk, also the space that the next checkpoint would get by deleting an old one."""
-    manifests = sorted(path for path in disk.glob("*/*/*/log/*.json") if path.stat().st_size)
-    for manifest in manifests[:-1]:
-        checkpoint = json.loads(manifest.read_text())["checkpoint"]
-        for path in (manifest, *manifest.parent.parent.glob(f"slices/{checkpoint}/*")):
-            path.unlink()
+    (log,) = disk.glob("*/tables/*/log")
+    CheckpointLog(LocalDirectory(log.parent)).collect(1)
     return fill(disk, leave)
 
 

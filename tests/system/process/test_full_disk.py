@@ -19,20 +19,20 @@ LOOP = """
 import os, random, signal, sys
 from pathlib import Path
 from paramserver.errors import NotReady
+from tests.harness.checkpoints import save, step_at
 from tests.harness.disk import fill
-from tests.unit.paramserver.checkpoint.runs.test_files import step_at, save
 
-parent, rounds, chance = Path(sys.argv[1]) / "checkpoints", int(sys.argv[2]), random.Random(sys.argv[3])
-STEPS = ("open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.listdir")
+parent, rounds, chance = Path(sys.argv[1]), int(sys.argv[2]), random.Random(sys.argv[3])
+STEPS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "os.listdir")
 
-save(parent, 1, keep=1)
+save(parent, 1, keep=2)
 step, killed, full = 1, 0, 0
 for number in range(rounds):
     kills = number % 2 == 1
-    filler = fill(parent.parent, leave=400_000 if kills else chance.randrange(50_000))
+    filler = fill(parent, leave=400_000 if kills else chance.randrange(8_000))
     child = os.fork()
     if child == 0:
-        left = [number // 2]  # each round is killed one file operation later
+        left = [number]  # each round is killed two file operations later
 
         def hook(event, arguments):
             if event in STEPS:
@@ -43,7 +43,7 @@ for number in range(rounds):
         if kills:
             sys.addaudithook(hook)
         try:
-            save(parent, step + 1, keep=1)
+            save(parent, step + 1, keep=2)
         except NotReady:
             os._exit(3)
         os._exit(0)
@@ -54,7 +54,7 @@ for number in range(rounds):
     assert found in ((step + 1,) if status == 0 else (step, step + 1)), (number, step, found)
     filler.unlink()
     step = found + 1
-    save(parent, step, keep=1)
+    save(parent, step, keep=2)
     assert step_at(parent) == step
 print(killed, full)
 """
@@ -73,7 +73,7 @@ def test_last_checkpoint_survives_fifty_full_disks_and_kills(tmp_path: Path, see
     )
     assert done.returncode == 0, done.stderr
     killed, full = map(int, done.stdout.split())
-    assert killed > 15, "a save has about 18 file operations, and is killed at each"
+    assert killed > 15, "a save has dozens of file operations"
     assert full == 25
 
 
@@ -94,16 +94,16 @@ def test_training_continues_while_the_disk_is_full(tmp_path: Path) -> None:
     ) as running:
         there = Path(f"/proc/{running.process.pid}/root{disk}")
         made = there / "out" / "checkpoints"
-        running.wait_until(lambda: made.is_dir() and any(made.glob("[!.]*")))
+        running.wait_until(lambda: any(made.glob("log/*.ack")))
         filler = fill(there)
         running.wait_until(lambda: "checkpoint skipped" in running.stderr)
         running.wait_until(lambda: "  step " in running.stderr)
         reached = steps(running)
         running.wait_until(lambda: steps(running) > reached)
-        before = {path.name for path in made.glob("[!.]*")}
+        before = {path.name for path in made.glob("log/*.ack")}
         assert before
         filler.unlink()
-        running.wait_until(lambda: {path.name for path in made.glob("[!.]*")} - before != set())
+        running.wait_until(lambda: {path.name for path in made.glob("log/*.ack")} - before != set())
         running.signal(signal.SIGTERM)
         _, result = running.finish()
     assert result["status"] == "stopped"

@@ -11,7 +11,7 @@ import pytest
 
 from nodes.builtin.models.file import read_model
 from nodes.builtin.recipe.loading import load_recipe
-from paramserver.checkpoint.runs.files import load_latest
+from paramserver.checkpoint.runs.saved import load_latest
 from tests.harness.cluster import train_reference
 from tests.harness.faults.pausable_run import FreezeTarget, PausableRun
 from tests.harness.process import THROTTLE_PATH, THROTTLED_ENV, Running, run
@@ -97,11 +97,11 @@ def test_run_without_workers_is_checkpointed_on_sigterm(tmp_path: Path) -> None:
         paused.wait_until(lambda: paused.stderr.count(" was evicted: ") == 2)
         asked = run("paramserver", "runs", "checkpoint", cwd=tmp_path)
         assert asked.returncode == 0, asked.stderr
-        assert (Path(asked.stdout.strip()) / "manifest.json").exists()
+        assert load_latest(Path(asked.stdout.strip())).is_named
         paused.terminate()
         _, result = paused.finish()
     assert (result["status"], result["stopped_because"]) == ("stopped", "SIGTERM")
-    saved = load_latest(tmp_path / "run", print)
+    saved = load_latest(tmp_path / "run")
     assert str(saved.directory) == result["checkpoint"]
     assert saved.run["steps"] >= result["steps"] > 0
 

@@ -253,6 +253,6 @@ def test_python_runs_a_script_by_itself(home: Path, fault: str, code: int, text:
     assert done.returncode == code, done.stderr
     assert text in done.stderr
     if not fault:
-        assert list(home.glob("runs/fit-*/checkpoints/*"))
+        assert list(home.glob("runs/fit-*/checkpoints/log/*.ack"))
         assert done.stdout.endswith("in step 29\nsaved the weights\n")
         assert_trained(home, 6)

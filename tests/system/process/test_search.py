@@ -60,7 +60,7 @@ def test_killed_peers_and_a_killed_search_change_nothing(tmp_path: Path) -> None
         for pid in running.children().values():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        running.wait_until(lambda: any(out.glob("trials/*/checkpoints/*/manifest.json")), 120)
+        running.wait_until(lambda: any(out.glob("trials/*/checkpoints/log/*.ack")), 120)
         running.signal(signal.SIGKILL)
     assert "was killed by signal 9" in running.stderr
     done = run(*SEARCH[:3], "--resume", "out", "--peers", "1", cwd=tmp_path, seconds=240)

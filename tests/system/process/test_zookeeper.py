@@ -63,7 +63,7 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
     with peers(tmp_path, address, *names, **one_copy) as started:
         where = ("--output", str(folder), *often)
         with train(address, *length, *where, cwd=tmp_path) as training:
-            training.wait_until(lambda: any(folder.glob("checkpoints/*/manifest.json")))
+            training.wait_until(lambda: any(folder.glob("checkpoints/log/*.ack")))
             began = time.monotonic()
             os.kill(started["shard-2"].process.pid, signal.SIGKILL)
             code, result = training.finish()
