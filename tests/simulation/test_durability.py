@@ -13,7 +13,9 @@ import numpy as np
 import pytest
 
 from paramserver.base.timing import REJOIN_GRACE
+from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.messages import WriteSlices
+from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.operator import Operator
 from paramserver.client.table import TableClient
 from paramserver.cluster.coordination.documents import Document
@@ -156,14 +158,14 @@ def test_age_follows_periodic_checkpoints_and_grows_while_the_disk_is_full(
     play(script, interval=5.0)
 
 
-@pytest.mark.parametrize("suffix", ["0002.safetensors", ".json"])
+@pytest.mark.parametrize("suffix", ["0002-0000.safetensors", ".json"])
 def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
     suffix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def script(world: DurableCluster) -> None:
         await save_pushes(await create(world), 3)
         files = world.storage.files
-        assert len(files) == 2 * (4 + 1), "two checkpoints are kept"
+        assert len(files) == 2 * (4 + 2), "two checkpoints are kept"
         damaged = max(key for key in files if key.endswith(suffix))
         manifest = max(key for key in files if key.endswith(".json"))
         files[damaged] = files[damaged][:-9] + b"01234567" + files[damaged][-1:]
@@ -171,11 +173,12 @@ def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
         with pytest.raises(NotReady if damaged == manifest else BadCheckpoint):
             await create(world, exist_ok=True)
         assert f"{damaged} is damaged" in caplog.text
-        assert f"move memory/{manifest} out" in caplog.text
+        folder = manifest.partition("/log/")[0]
+        assert f"`paramserver storage rollback memory/{folder}`" in caplog.text
         await asyncio.sleep(5)
         assert f"{damaged} is damaged" in problems(world)["restore_failed"]
         world.kill(world.up)
-        del files[manifest]
+        roll_back(CheckpointLog(world.storage.sub(folder)))
         await restart(world)
         assert set(await (await world.client.open_table("t")).pull()) == {2.0}
         await asyncio.sleep(5)
@@ -246,7 +249,7 @@ def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.Monke
             lambda message: writing.set() if isinstance(message, WriteSlices) else None
         )
         for member in world.up:
-            member.process.work = member.process.min_work = 0.2
+            member.process.disk = member.process.min_disk = 0.2
         saving = asyncio.create_task(table.checkpoint())
         await writing.wait()
         with monkeypatch.context() as patch:
@@ -256,7 +259,7 @@ def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.Monke
         await saving
         assert [pool.reserve for pool in pools] == [{}, {}]
 
-    monkeypatch.setattr("paramserver.checkpoint.tables.primaries.MIN_RESERVED_SIZE", 0)
+    monkeypatch.setattr("paramserver.checkpoint.slices.primaries.MIN_RESERVED_SIZE", 0)
     play(script)
 
 
@@ -417,7 +420,7 @@ def test_another_shards_last_checkpoint_does_not_count_once_pushes_can_resume(ch
             saving = (await member.running()).save_tables()
             await world.loop.create_task(saving, context=member.process.context.copy())
 
-        durable = (await slow.running())._durable
+        durable = (await slow.running())._checkpoints
         assert durable is not None
         durable.begin_shutdown()  # its handoff will fail
         await save(first)

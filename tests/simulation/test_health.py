@@ -255,7 +255,7 @@ def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
         assert ages(lab) == {(10, False)}
         await asyncio.sleep(20.0)
         assert ages(lab) == {(10, True)}
-        monkeypatch.setattr(RunSaver, "_snapshot", fail)
+        monkeypatch.setattr(RunSaver, "_save", fail)
         await asyncio.sleep(10.0)
         assert await lab.all_report(("checkpoint_failed", [])) == [
             "run r: its last checkpoint failed: the disk is full"

@@ -14,7 +14,6 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
-from paramserver.checkpoint.runs.snapshots import SnapshotClient
 from paramserver.client.results import PulledTable
 from paramserver.client.routing import Router
 from paramserver.client.steps import PartialSum, StepOutcome
@@ -26,9 +25,11 @@ from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import DeadlineExceeded, RequestFailed, StepNotOpen
 from paramserver.peer.peer import Peer
 from paramserver.shard.messages import PushSums
+from paramserver.shard.pinning import pin_snapshot
 from paramserver.training.worker.table import WorkerTable
 from tests.harness.cluster import tree_sum
 from tests.harness.simulation.cluster import Cluster, Member
+from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
@@ -56,10 +57,6 @@ def sums_of(weights: Floats, step: int, share: Span) -> list[PartialSum]:
         PartialSum(span, len(span), tree_sum(leaves[span.start : span.stop]))
         for span in subtrees(share, MICROBATCHES)
     ]
-
-
-class StepClient(WorkerTable, SnapshotClient):
-    """A handle that pushes like a worker, and takes snapshots like a driver."""
 
 
 class Rig:
@@ -92,10 +89,10 @@ class Rig:
         await asyncio.sleep(1.0)
         await self.client().initialize(INITIAL)
 
-    def client(self, peer: Peer | None = None) -> StepClient:
+    def client(self, peer: Peer | None = None) -> WorkerTable:
         peer = peer or self.peer
         attempt = peer.view.map.tables["t"].attempt
-        return StepClient(
+        return WorkerTable(
             Router(peer.pool, peer.maps, "t", attempt, timeout=TIMEOUT), PeerId("w", 1)
         )
 
@@ -144,7 +141,15 @@ class Rig:
 
     async def result(self, steps: int) -> bytes:
         """Return the weights and the optimizer state at the start of a step."""
-        return b"".join(array.tobytes() for array in (await self.client().snapshot(steps)).arrays)
+        await self.client().pull(step=steps)
+        content = b""
+        for index in range(self.spec.slices):
+            primary = await self.chain(index)[0].running()
+            snapshot = pin_snapshot(primary.store.table("t").slices[index])
+            assert snapshot.step == steps
+            content += b"".join(array.tobytes() for array in snapshot.tensors.values())
+            snapshot.release()
+        return content
 
 
 def simulate(
@@ -154,6 +159,7 @@ def simulate(
     shards: int = 3,
     replicas: int = 2,
     seed: int = 1,
+    durable: bool = False,
 ) -> T:
     """Run a test. The leader is no shard, so that killing a shard needs no election."""
     loop = SimulatedLoop(seed)
@@ -167,6 +173,7 @@ def simulate(
         work=0.004,
         replicas=replicas,
     )
+    cluster.storage = MemoryDirectory() if durable else None
 
     async def run() -> T:
         rig = Rig(cluster, optimizer)
@@ -263,7 +270,7 @@ def test_only_an_early_reply_shows_an_uncommitted_step() -> None:
         assert (seen.steps[0], seen.committed) == (0, 0)
         waiting: list[asyncio.Task[Any]] = [
             asyncio.create_task(rig.client().pull(step=1)),
-            asyncio.create_task(rig.client().snapshot(1)),
+            asyncio.create_task(rig.client().checkpoint()),
             asyncio.create_task(rig.push(before, 0, early=False)),
         ]
         assert all([await is_pending(task, 0.1) for task in waiting])
@@ -274,7 +281,7 @@ def test_only_an_early_reply_shows_an_uncommitted_step() -> None:
         assert (again.duplicate, again.committed >= 1) == (True, True)
         assert not following.duplicate
 
-    simulate(test)
+    simulate(test, durable=True)
 
 
 def test_library_pull_never_shows_a_step_that_is_undone() -> None:

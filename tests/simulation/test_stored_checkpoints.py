@@ -10,12 +10,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.checkpoint.runs.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints, load
-from paramserver.checkpoint.tables.runs import ROOT
+from paramserver.checkpoint.log import CheckpointLog
+from paramserver.checkpoint.messages import RelayFile
+from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
 from paramserver.errors import BadCheckpoint
-from paramserver.shard.messages import ReadSnapshot, Restore
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster
@@ -32,7 +33,7 @@ INTERVAL, KEPT = 0.2, 2
 
 
 class World:
-    """Up to three shards with one replica per slice, two workers, and a run's directory."""
+    """Up to three shards with one replica per slice, two workers, and a run in their storage."""
 
     def __init__(self, loop: SimulatedLoop, consistency: str, output: Path) -> None:
         self.loop, self.output = loop, output
@@ -54,6 +55,7 @@ class World:
             replicas=1,
         )
         self.storage = self.cluster.storage = MemoryDirectory()
+        self.log = CheckpointLog(self.storage.sub("run/checkpoints"))
         self.sent: list[type] = []
         self.cluster.fabric.request_hooks.append(lambda message: self.sent.append(type(message)))
 
@@ -65,7 +67,8 @@ class World:
         for member in (*members[:shards], *members[3:]):
             member.start()
         await asyncio.sleep(3)
-        self.run = SimulatedRun(await host.running(), self.spec, self.output, INTERVAL)
+        peer = await host.running()
+        self.run = SimulatedRun(peer, self.spec, self.output, INTERVAL, self.log.directory)
         return self.loop.create_task(self.run.run(), context=host.process.context.copy())
 
     async def crash(self, training: asyncio.Task[RunOutcome]) -> None:
@@ -76,12 +79,17 @@ class World:
             await cancel_and_wait(training)
 
     @property
-    def checkpoints(self) -> list[Path]:
-        return list_checkpoints(self.output / CHECKPOINTS_DIR)
+    def checkpoints(self) -> list[str]:
+        """The folders of the committed checkpoints, the newest first."""
+        return [self.log.read(position).folder for position in self.log.listing().checkpoints]
+
+    @property
+    def newest(self) -> Checkpoint:
+        return Checkpoint.of(self.log, self.log.read(self.log.listing().checkpoints[0]))
 
     @property
     def folders(self) -> set[str]:
-        return {key.split("/")[3] for key in self.storage.list(ROOT)}
+        return {key.partition("/")[0] for key in self.log.directory.list("")} - {"log"}
 
     async def wait_for_checkpoints(self, count: int) -> None:
         seen = set(self.checkpoints)
@@ -127,17 +135,16 @@ def test_a_restarted_cluster_of_another_size_loads_its_own_slices(
         await world.wait_for_checkpoints(KEPT + 2)
         await world.crash(training)
         assert len(world.folders) <= KEPT + 1
-        assert not any((one / MODEL_FILE).exists() for one in world.checkpoints)
-        saved = load(world.checkpoints[0])
+        saved = world.newest
         training = await world.start(after)
         await world.wait_for_checkpoints(1)
-        assert load(world.checkpoints[0]).step >= saved.step > 0
-        assert not {ReadSnapshot, Restore} & {*world.sent}, "slices passed through the driver"
+        assert world.newest.step >= saved.step > 0
+        assert RelayFile not in world.sent, "slices passed through the driver"
         outcome = await training
         assert outcome.spec.resumed
         check_final_state(outcome, fault_free=False)
-        assert [load(one).stored for one in world.checkpoints] == [None]
-        assert not world.storage.files
+        assert world.folders == set(world.checkpoints)
+        assert len(world.checkpoints) == KEPT
 
     play(script, tmp_path, consistency)
 
@@ -149,9 +156,8 @@ def test_a_run_restarts_from_the_storage_when_a_last_replica_is_lost(tmp_path: P
         world.cluster.members[1].crash(silently=False)
         outcome = await training
         assert outcome.spec.resumed
-        assert Restore not in world.sent
         check_final_state(outcome, fault_free=False)
-        assert not world.storage.files
+        assert world.folders == set(world.checkpoints)
 
     play(script, tmp_path)
 
@@ -163,15 +169,13 @@ def test_a_failing_checkpoint_leaves_nothing_and_spares_the_last_good_one(
     async def script(world: World) -> None:
         training = await world.start(2)
         await world.wait_for_checkpoints(KEPT)
-        good = world.checkpoints[0]
+        good = world.checkpoints[:KEPT]
         monkeypatch.setattr(ArithmeticTask, "has_diverged", lambda *_: fault == "diverged")
         world.storage.full = fault == "full disk"
         while caplog.text.count("checkpoint skipped") < 2:
             await asyncio.sleep(0.01)
-        assert world.checkpoints[0] == good
-        assert len(world.checkpoints) == (KEPT if fault == "diverged" else 1)
-        kept = [load(one).stored for one in world.checkpoints]
-        assert world.folders == {one.checkpoint for one in kept if one}
+        assert world.checkpoints == good
+        assert world.folders == set(good)
         await world.crash(training)
         world.storage.full = False
         check_final_state(await (await world.start(1)), fault_free=False)
@@ -185,12 +189,11 @@ def test_a_run_that_ends_with_an_exploded_loss_keeps_its_stored_checkpoint(
     async def script(world: World) -> None:
         training = await world.start(2)
         await world.wait_for_checkpoints(1)
-        good = load(world.checkpoints[0])
+        good = world.checkpoints[0]
         monkeypatch.setattr(ArithmeticTask, "has_diverged", lambda *_: True)
         await training
-        assert good.directory in world.checkpoints
-        assert good.stored is not None
-        assert world.folders == {good.stored.checkpoint}
+        assert good in world.checkpoints
+        assert world.folders == set(world.checkpoints)
 
     play(script, tmp_path)
 
@@ -211,32 +214,40 @@ def test_the_fallback_model_has_the_weights_that_were_checked(
         kept = await world.loop.create_task(saving, context=host.process.context.copy())
         assert kept == "the model of the last checkpoint"
         assert not np.array_equal(expected, checked[0])
-        assert np.array_equal(driver.plan.task.load(tmp_path / MODEL_FILE), expected)
+        assert np.array_equal(load_file(tmp_path / MODEL_FILE)["weights"], expected)
 
     play(script, tmp_path)
 
 
-@pytest.mark.parametrize("fault", ["damaged", "no storage"])
-def test_slices_that_cannot_be_loaded_end_the_resume(fault: str, tmp_path: Path) -> None:
+def test_a_run_whose_only_checkpoint_is_damaged_does_not_resume(tmp_path: Path) -> None:
     async def script(world: World) -> None:
         training = await world.start(2)
         await world.wait_for_checkpoints(1)
         await world.crash(training)
-        key = next(key for key in world.storage.files if key.endswith("0001.safetensors"))
+        key = next(key for key in world.storage.files if key.endswith("0001-0000.safetensors"))
         world.storage.files[key] = world.storage.files[key][:-4] + b"junk"
-        if fault == "no storage":
-            world.cluster.storage = None
-        reason = f"{key} is damaged" if fault == "damaged" else "has its weights in cluster.storage"
-        with pytest.raises(BadCheckpoint, match=reason):
+        with pytest.raises(BadCheckpoint, match=f"{key} is damaged"):
             await (await world.start(2))
         assert key in world.storage.files
 
     play(script, tmp_path)
 
 
-def test_shards_with_different_folders_commit_no_checkpoint(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_shards_without_the_storage_load_a_checkpoint_through_the_driver(tmp_path: Path) -> None:
+    async def script(world: World) -> None:
+        training = await world.start(2)
+        await world.wait_for_checkpoints(1)
+        await world.crash(training)
+        world.cluster.storage = None
+        outcome = await (await world.start(2))
+        assert outcome.spec.resumed
+        assert RelayFile in world.sent
+        check_final_state(outcome, fault_free=False)
+
+    play(script, tmp_path)
+
+
+def test_a_shard_with_another_folder_writes_through_the_driver(tmp_path: Path) -> None:
     async def script(world: World) -> None:
         first, second = world.cluster.members[:2]
         world.spec = world.spec.model_copy(update={"min_shards": 2})
@@ -244,9 +255,10 @@ def test_shards_with_different_folders_commit_no_checkpoint(
         await first.running()
         world.cluster.storage = MemoryDirectory()
         second.start()
-        while "must be the same folder or bucket" not in caplog.text:
-            assert not any(load(one).stored for one in world.checkpoints)
-            await asyncio.sleep(0.1)
+        await world.wait_for_checkpoints(1)
+        assert RelayFile in world.sent
+        for name in world.newest.manifest.files:
+            world.newest.read(name)
         await world.crash(training)
 
     play(script, tmp_path)

@@ -23,7 +23,7 @@ from paramserver.rpc.wire.handshake import Identity
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticBackend
-from tests.harness.simulation.loop import Process
+from tests.harness.simulation.loop import MAX_WORK, Process
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
 
 FIRST_INCARNATION = 4 << 60
@@ -77,6 +77,7 @@ class Member:
         """Start the peer, and restart it whenever it exits with an error."""
         self.process = Process(self.name)
         self.process.work = self._cluster.work / self.speed
+        self.process.disk = self._cluster.disk
         self._ended = asyncio.Event()
         self.down = False
         loop = self._cluster.fabric.loop
@@ -213,6 +214,8 @@ class Cluster:
     ) -> None:
         self.fabric = fabric
         self.work = work
+        self.disk = MAX_WORK
+        """Maximum seconds per call to a disk."""
         config = ClusterConfig(
             timeout=timeout,
             recovery_timeout=recovery_timeout,

@@ -163,6 +163,7 @@ class DurableCluster:
         config = cluster.config.cluster.model_copy(update=settings)
         cluster.config = cluster.config.model_copy(update={"cluster": config})
         cluster.storage, cluster.host_port = self.storage, HOST_PORT
+        cluster.disk = scenario.disk
         self.up: list[Member] = []
         me = PeerId("client", FIRST_INCARNATION)
         identity = Identity(config.name, *me, "client")

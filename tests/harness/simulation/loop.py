@@ -13,6 +13,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Coroutine, MutableSequence
 from contextvars import Context, ContextVar, copy_context
+from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
@@ -73,14 +74,15 @@ class Process:
         work: Maximum seconds per call in an explicit executor.
         min_work: Minimum seconds per call in an explicit executor.
         traffic: What the process has sent.
-        disk: Maximum seconds per call in the default executor, which writes files.
+        disk: Maximum seconds per call in the default executor and on the storage threads.
+        min_disk: Minimum seconds per such call.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.frozen = False
         self.work = self.disk = MAX_WORK
-        self.min_work = MIN_WORK
+        self.min_work = self.min_disk = MIN_WORK
         self.traffic = Traffic()
         self.ready: deque[_Handle] = deque()
         self.arrived: deque[_Handle] = deque()
@@ -121,6 +123,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         random: The only source of randomness.
         max_callbacks: The livelock limit.
         violations: Invariant violations; the first one aborts the simulation.
+        wrap_call: If set, returns what an executor runs in place of each call.
     """
 
     _stopping: bool  # set by asyncio's stop
@@ -132,6 +135,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.callbacks = 0
         self.max_callbacks = MAX_CALLBACKS
         self.violations: MutableSequence[str] = []
+        self.wrap_call: Callable[[Callable[[], Any]], Callable[[], Any]] | None = None
         self._now = START_TIME
         self._busy: list[Process] = []
         self.frozen: list[Process] = []
@@ -210,7 +214,13 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Future[T]:
         """Run a function on the loop, and deliver its result after a random duration."""
         process = self.running()
-        bounds = (MIN_WORK, process.disk) if executor is None else (process.min_work, process.work)
+        if getattr(executor, "_thread_name_prefix", None) == "storage":
+            executor = None  # these threads wait for a disk, and several of them at a time
+        if self.wrap_call is not None:
+            func, args = self.wrap_call(partial(func, *args)), ()
+        bounds = process.min_work, process.work
+        if executor is None:
+            bounds = process.min_disk, process.disk
         duration = self.random.uniform(*bounds)
         start = self._now
         if executor is not None:
