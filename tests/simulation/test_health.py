@@ -241,7 +241,7 @@ def test_missing_leader_is_reported() -> None:
 def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fail(*_: object) -> None:
+    async def fail(*_: object, **__: object) -> None:
         raise NotReady("the disk is full")
 
     def ages(lab: Lab) -> set[tuple[int, bool]]:

@@ -52,6 +52,9 @@ def simulate(
     slow_network: Annotated[
         bool, typer.Option("--slow-network", help="Give every run compression or DiLoCo.")
     ] = False,
+    faulty_disk: Annotated[
+        bool, typer.Option("--faulty-disk", help="Damage the checkpoints of tables and runs.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -74,6 +77,7 @@ def simulate(
         rows=rows,
         storage=storage,
         slow_network=slow_network,
+        faulty_disk=faulty_disk,
     ):
         completed += 1
         events.update(result.events)

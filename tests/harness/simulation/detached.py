@@ -125,10 +125,12 @@ class DetachedCluster:
         self.drivers: list[tuple[Member | None, Member]] = []
         """Each driver so far, with its shard; None for the submitter."""
         self.outcome: tuple[RunSpec, RunDocument] | None = None
+        self.interval = CHECKPOINT_INTERVAL
         self._numbers = itertools.count()
 
     async def _host(self, member: Member, peer: Peer) -> None:
-        await DriverHost(peer, self.storage, partial(self.run_driver, member)).run()
+        assert self.cluster.storage is not None
+        await DriverHost(peer, self.cluster.storage, partial(self.run_driver, member)).run()
 
     async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
         """Run the driver of a tenure, or else the submitter; see `StartDriver`."""
@@ -144,7 +146,8 @@ class DetachedCluster:
         output.mkdir()
         result = Result(spec.name, "simulation")
         if state is not None:
-            writer = RunWriter(self.stored, state, output)
+            assert self.cluster.storage is not None
+            writer = RunWriter(StoredRun(self.cluster.storage, spec.name), state, output)
             train = partial(self._train, peer, result, output, state.tenure, writer.log)
             await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
             return
@@ -156,7 +159,7 @@ class DetachedCluster:
     async def _train(
         self, peer: Peer, result: Result, output: Path, tenure: int, log: RunLog
     ) -> None:
-        plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, CHECKPOINT_INTERVAL, KEPT)
+        plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, self.interval, KEPT)
         plan = replace(plan, log=log, tenure=tenure, pause_timeout=PAUSE_TIMEOUT)
         plan = replace(plan, resume=plan.latest_resume())
         drivers: list[Driver] = []

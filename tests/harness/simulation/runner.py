@@ -23,6 +23,7 @@ from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
+from tests.harness.simulation.disk_faults import DiskScenario, run_disk_scenario
 from tests.harness.simulation.durability import (
     DurableScenario,
     MemoryDirectory,
@@ -68,7 +69,8 @@ class SeedResult:
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
-        events: With ``slow_network``, how often rounds ended in each way, and shadows were lost.
+        events: With ``slow_network``, how often rounds ended in each way, and shadows were lost. With
+            ``faulty_disk``, how often restores ended in each way.
     """
 
     seed: int
@@ -90,11 +92,13 @@ def simulate(
     rows: bool = False,
     storage: bool = False,
     slow_network: bool = False,
+    faulty_disk: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
     With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
-    shards have one. With ``slow_network``, the run has compression or DiLoCo.
+    shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
+    a table or a run has its checkpoints on a disk that fails.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -103,6 +107,8 @@ def simulate(
     scenario = (
         DurableScenario.generate(seed, rows=rows)
         if durable
+        else DiskScenario.generate(seed, rows=rows)
+        if faulty_disk
         else generate_slow_network(seed)
         if slow_network
         else generate(seed, rows=rows)
@@ -133,6 +139,8 @@ def simulate(
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
                 if isinstance(scenario, DurableScenario)
+                else run_disk_scenario(scenario, loop, trace, Path(directory), events)
+                if isinstance(scenario, DiskScenario)
                 else run_detached_scenario(scenario, loop, trace, Path(directory))
                 if isinstance(scenario, DetachedScenario)
                 else _run_scenario(scenario, loop, trace, Path(directory), ledger, storage=storage)

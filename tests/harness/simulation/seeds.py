@@ -21,6 +21,7 @@ def run_seeds(
     rows: bool = False,
     storage: bool = False,
     slow_network: bool = False,
+    faulty_disk: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     run = partial(
@@ -30,6 +31,7 @@ def run_seeds(
         rows=rows,
         storage=storage,
         slow_network=slow_network,
+        faulty_disk=faulty_disk,
     )
     if jobs == 1:
         yield from map(run, seeds)

@@ -1,0 +1,40 @@
+"""Tables and runs whose checkpoints are on a faulty disk."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.harness.simulation.disk_faults import DiskScenario
+from tests.harness.simulation.runner import simulate
+
+DEFAULT_SEEDS, CI_SEEDS, ALL_SEEDS = 8, 48, 3000
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(DEFAULT_SEEDS),
+        pytest.param(range(DEFAULT_SEEDS, CI_SEEDS), marks=pytest.mark.system),
+        *(
+            pytest.param(range(max(first, CI_SEEDS), first + 500), marks=pytest.mark.long)
+            for first in range(0, ALL_SEEDS, 500)
+        ),
+    ],
+    ids=lambda seeds: str(seeds.start),
+)
+def test_every_restore_is_the_last_checkpoint_an_announced_fallback_or_a_refusal(
+    seeds: range,
+) -> None:
+    results = [simulate(seed, faulty_disk=True) for seed in seeds]
+    assert not "\n".join(
+        f"scripts/simulate --faulty-disk --seed {result.seed}: {result.failure}"
+        for result in results
+        if result.failure is not None
+    )
+    assert any(result.events.get("restores") for result in results)
+
+
+def test_a_seed_with_a_hanging_disk_replays_exactly() -> None:
+    seed = next(s for s in range(1, 999, 4) if DiskScenario.generate(s).faults[0].kind == "hanging")
+    first, second = (simulate(seed, faulty_disk=True) for _ in range(2))
+    assert first.digest == second.digest
