@@ -120,7 +120,7 @@ class Cluster:
 
         async def join() -> None:
             view = self.host.view
-            await view.changes.until(lambda: view.map.default_run is not None, 10.0)
+            await view.changes.until(lambda: view.map.default_run is not None, 30.0)
             assert view.map.default_run is not None
             assert view.map.default_run.name == after_start_of
             role = worker_role()

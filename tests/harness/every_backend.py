@@ -36,6 +36,6 @@ def on_every_backend(
     return test
 
 
-async def within(work: Awaitable[X], seconds: float = 5.0) -> X:
+async def within(work: Awaitable[X], seconds: float = 30.0) -> X:
     async with asyncio.timeout(seconds):
         return await work

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -43,12 +43,16 @@ def peer(directory: Path, address: str, name: str, *arguments: str, **env: str) 
 
 
 @contextmanager
-def peers(directory: Path, address: str, *names: str, **env: str) -> Iterator[dict[str, Running]]:
-    """Start peers and wait until they serve; the first one becomes the leader."""
+def peers(
+    directory: Path, address: str, *names: str, options: Sequence[str] = (), **env: str
+) -> Iterator[dict[str, Running]]:
+    """Start peers with ``options`` and wait until they serve; the first one becomes the leader."""
     with ExitStack() as stack:
         started: dict[str, Running] = {}
         for name in names:
-            started[name] = one = stack.enter_context(peer(directory, address, name, **env))
+            one = started[name] = stack.enter_context(
+                peer(directory, address, name, *options, **env)
+            )
             if len(started) == 1:
                 one.wait_until(partial(leads, one, name))
         for one in started.values():

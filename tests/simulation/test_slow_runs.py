@@ -176,6 +176,38 @@ def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> N
     )
 
 
+@pytest.mark.parametrize("seconds", [2 * TIMEOUT, 2 * RECOVERY_TIMEOUT])
+def test_workers_recover_promptly_after_all_peers_were_frozen(
+    tmp_path: Path, seconds: float
+) -> None:
+    async def pause(cluster: Cluster, driver: SimulatedRun, _: object) -> None:
+        def examples() -> list[int]:
+            workers = driver.state["workers"] if driver.state is not None else {}
+            return [workers.get(name, {"examples": 0})["examples"] for name in ("peer-1", "peer-2")]
+
+        while not all(examples()):
+            await asyncio.sleep(0.1)
+        loop, members = cluster.fabric.loop, (cluster.host, *cluster.members)
+        for member in members:
+            loop.freeze(member.process)
+        await asyncio.sleep(seconds)
+        for member in members:
+            loop.thaw(member.process)
+        await asyncio.sleep(0.25 * TIMEOUT)  # results from before the pause arrive
+        before = examples()
+        await asyncio.sleep(0.25 * TIMEOUT)
+        assert all(now not in (0, then) for now, then in zip(examples(), before, strict=True))
+
+    table = TableSpec(
+        size=SIZE,
+        consistency="bsp",
+        microbatches=2,
+        optimizer=Optimizer(learning_rate=1.0),
+        min_slice_bytes=MIN_SLICE_BYTES,
+    )
+    simulate_run(tmp_path, pause, table, work=0.2, machines=[SHARD, WORKER, WORKER])
+
+
 def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_path: Path) -> None:
     async def first_worker(
         _: Cluster, run: SimulatedRun, training: asyncio.Task[RunOutcome]

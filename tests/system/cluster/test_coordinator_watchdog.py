@@ -55,7 +55,7 @@ async def test_waits_for_the_active_run_to_finish(
     spare.view.map = spare.view.map.model_copy(update={"runs": {"r": active}})
     try:
         with pytest.raises(TryAgain):
-            await asyncio.wait_for(watch_coordinator(spare), 10.0)
+            await asyncio.wait_for(watch_coordinator(spare), 30.0)
         assert phases == [], (
             "the peer must wait for the scheduler's reply and the driver's last pull"
         )

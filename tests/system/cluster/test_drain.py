@@ -23,7 +23,8 @@ from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 from tests.harness.coordination_clusters import put_config
 
-DRAIN_LIMIT = 6.0
+DRAIN_LIMIT = 30.0
+"""Half of the recovery timeout, for which a drain would wait if it missed an unreachable peer."""
 
 
 def is_scheduler(peer: Peer) -> bool:
@@ -54,7 +55,7 @@ async def test_drain_does_not_wait_for_an_unreachable_coordinator(
         assert await leaving.coordinator.changes.until(
             lambda: leaving.coordinator.state != "connected", DRAIN_LIMIT
         )
-        async with asyncio.timeout(replicas * DRAIN_LIMIT):
+        async with asyncio.timeout(DRAIN_LIMIT):
             await leaving.drain()
         result: Result = (await task)[0]
     assert "the coordinator is unreachable" in caplog.text

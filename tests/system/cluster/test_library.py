@@ -249,9 +249,8 @@ async def test_closed_client_fails_immediately(shard: str) -> None:
     async with paramserver.connect(shard) as other:
         same = await other.open_table("t")
     for late in (same.pull, other.tables, lambda: same.push([1.0]), lambda: other.open_table("t")):
-        async with asyncio.timeout(1.0):
-            with pytest.raises(ClientClosed, match="closed"):
-                await late()
+        with pytest.raises(ClientClosed, match="closed"):
+            late().send(None)  # it fails before its first wait
 
 
 def test_client_closes_when_unreferenced_and_rejects_use_after_fork(shard: str) -> None:

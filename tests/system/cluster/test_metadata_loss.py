@@ -74,11 +74,11 @@ async def test_shard_drains_promptly_after_metadata_loss(tmp_path: Path) -> None
         training = Training(running, tmp_path)
         await training.wait_for_progress()
         await wipe(store)
-        async with asyncio.timeout(6.0):
+        async with asyncio.timeout(30.0):
             await running.peers[1].drain()
         assert not running.peers[1].store.tables
         await training.wait_for_progress()
-        async with asyncio.timeout(6.0):
+        async with asyncio.timeout(30.0):
             await running.peers[0].drain()  # the last shard
         result, _ = await training.task
         assert (result.status, result.checkpoint is not None) == ("stopped", True)

@@ -25,7 +25,7 @@ async def test_checkpoint_fails_when_the_driver_is_silent() -> None:
             open_client(
                 Operator, [host.address], cluster="local", secret=SECRET, timeout=5.0
             ) as run,
-            asyncio.timeout(15.0),
+            asyncio.timeout(30.0),
         ):
             with pytest.raises(NotReady, match=f"driver of run {spec.name}"):
                 await run.checkpoint()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -123,15 +122,16 @@ async def test_stopped_run_resumes_bit_identically(
 async def test_resuming_a_finished_run_only_evaluates(
     tmp_path: Path, minibatches: dict[str, int]
 ) -> None:
-    recipe = recipe_of(model={"layers": [{"units": 10}]}, train={**SOLVER, **minibatches})
+    # A run that waited for the finished solver would exceed the test's time limit.
+    recipe = recipe_of(
+        model={"layers": [{"units": 10}]},
+        train={**SOLVER, **minibatches},
+        cluster={"recovery_timeout": 3600.0},
+    )
     baseline, expected = await train(recipe, tmp_path / "1", shards=1, workers=1, device="auto")
     assert baseline.checkpoint is not None
-    began = time.monotonic()
     again, weights = await resume_run(
         recipe, load(Path(baseline.checkpoint)), tmp_path / "2", shards=1, workers=1
-    )
-    assert time.monotonic() - began < recipe.cluster.recovery_timeout, (
-        "must not wait for a solver that has finished"
     )
     assert (again.steps, again.objective) == (baseline.steps, baseline.objective)
     assert (again.loss, again.stopped_because) == (baseline.loss, baseline.stopped_because)
@@ -236,7 +236,7 @@ async def test_run_ending_without_workers_keeps_the_best_iterate(
 async def test_run_ending_before_initialization_reports_the_reason(
     tmp_path: Path, ending: str
 ) -> None:
-    started = threading.Event()
+    started, may_finish = threading.Event(), threading.Event()
 
     class Slow:
         """Delays weight initialization, and optionally fails it."""
@@ -249,7 +249,7 @@ async def test_run_ending_before_initialization_reports_the_reason(
 
         def initial_weights(self, seed: int) -> Floats:
             started.set()
-            time.sleep(0.5)
+            assert may_finish.wait(60)
             if ending == "failed":
                 raise ConfigurationError("its device is out of memory")
             return self._inner.initial_weights(seed)
@@ -264,6 +264,11 @@ async def test_run_ending_before_initialization_reports_the_reason(
         await until(started.is_set)
         if ending == "stopped":
             drivers[0].stop("enough")
+            runs = running.peers[0].runs
+            await until(
+                lambda: training.done() or bool((runs.document() or {}).get("stopped_because"))
+            )
+        may_finish.set()
         result, _ = await training
     if ending == "stopped":
         assert (result.status, result.stopped_because) == ("stopped", "enough")

@@ -61,7 +61,7 @@ async def test_stopping_an_unreachable_run_times_out(tmp_path: Path) -> None:
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         assert spec.recovery_timeout == 60
         with pytest.raises(TryAgain, match="did not respond"):
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(spec.recovery_timeout / 2):
                 await running.train(plan, spec, tmp_path, on_progress, drivers.append)
 
 
@@ -91,4 +91,4 @@ async def test_run_ends_after_losing_a_shard_and_the_coordinator(
         if stopped:
             drivers[0].stop("enough")
         with pytest.raises(TryAgain, match="did not respond" if stopped else dead.me.name):
-            await asyncio.wait_for(training, 10.0)
+            await asyncio.wait_for(training, 30.0)

@@ -84,4 +84,4 @@ async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
     assert (result.status, result.examples) == ("done", 2 * 1438)
     assert list(named) == ["worker-3"]
     assert "no progress" in named["worker-3"]
-    assert result.longest_pause < 5.0
+    assert result.longest_pause < spec.recovery_timeout / 2

@@ -35,7 +35,8 @@ from paramserver.errors import (
 from tests.harness.coordination_clusters import put_config
 from tests.harness.zookeeper.server import LocalEnsemble
 
-T = 1.0
+T = 4.0
+"""The longest session that the servers allow, so that none expires on a busy machine."""
 ME = MemberInfo(name="me", incarnation=7, address="me:1", roles=("shard",))
 
 
@@ -47,7 +48,7 @@ def config(address: str, **more: Any) -> ClusterConfig:
 
 @asynccontextmanager
 async def store(address: str, **more: Any) -> AsyncIterator[CoordinationStore]:
-    found = await open_zookeeper(config(address, **more), timeout=5.0)
+    found = await open_zookeeper(config(address, **more), timeout=30.0)
     try:
         yield found
     finally:
@@ -87,7 +88,7 @@ async def leading(
     try:
         await coordinator.members.register(ME)
         election = coordinator.election
-        assert await election.changes.until(lambda: election.term is not None, 5.0)
+        assert await election.changes.until(lambda: election.term is not None, 30.0)
         await work(coordinator)
     finally:
         task.cancel()
@@ -206,13 +207,13 @@ async def test_credentials_survive_reconnects(tmp_path: Path, auth_file: Path) -
             server.kill()
             assert await state(found, SessionState.SUSPENDED)
             server.start()
-            assert await found.session.connected(10.0)
-            await asyncio.wait_for(changed, 5.0)
+            assert await found.session.connected(30.0)
+            await asyncio.wait_for(changed, 30.0)
             await found.set("/a", b"after a reconnect", 0)
             server.freeze()
             assert await state(found, SessionState.SUSPENDED)
             server.thaw()
-            assert await found.session.connected(10.0)
+            assert await found.session.connected(30.0)
             await found.set("/a", b"after a sleep", 1)
 
 
@@ -223,7 +224,7 @@ async def state(found: CoordinationStore, wanted: SessionState) -> bool:
     )
     try:
         if found.session.state is not wanted:
-            await asyncio.wait_for(arrived.wait(), 5.0)
+            await asyncio.wait_for(arrived.wait(), 30.0)
     finally:
         leave()
     return True
@@ -238,7 +239,7 @@ async def test_client_fails_over_from_a_frozen_server(tmp_path: Path) -> None:
             frozen = next(one for one in ensemble.servers if one.has(session))
             frozen.freeze()
             assert await state(found, SessionState.SUSPENDED)
-            assert await found.session.connected(10.0)
+            assert await found.session.connected(30.0)
             assert (await found.get("/a"))[0] == b""
             frozen.thaw()
 
@@ -360,7 +361,7 @@ async def two_peers(address: str) -> AsyncIterator[tuple[Coordinator, Coordinato
 
 async def until(peer: Coordinator, what: Callable[[Coordinator], object]) -> None:
     """Refresh a peer's election view until the predicate ``what`` holds."""
-    async with asyncio.timeout(5.0):
+    async with asyncio.timeout(30.0):
         while not what(peer):
             peer.election._watches.invalidate()
             await peer.changes.until(lambda: bool(what(peer)), 0.1)

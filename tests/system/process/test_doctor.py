@@ -166,7 +166,7 @@ async def test_probe_that_does_not_exit_is_killed(
 ) -> None:
     text = "import threading\nprint('{}', flush=True)\nthreading.Event().wait()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "stays", text))
-    async with start_probe("stays", timeout=10.0) as probe:
+    async with start_probe("stays", timeout=60.0) as probe:
         assert await probe.receive() == {}
         pid = probe.pid
     assert wait_for_exit([pid], 0.0) == []

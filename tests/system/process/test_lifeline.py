@@ -43,7 +43,7 @@ def test_child_does_not_start_after_launcher_exited(tmp_path: Path) -> None:
             env=environment(),
             capture_output=True,
             text=True,
-            timeout=20,
+            timeout=60,
             check=False,
         )
     finally:

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from subprocess import CompletedProcess
 
@@ -23,7 +24,6 @@ from tests.harness.cluster import final_weights, train_reference
 from tests.harness.process import ROOT, SLOW_WORKERS, THROTTLED_ENV, Hold, Running, run
 from tests.harness.standalone import (
     DEVICE,
-    SESSION,
     leader,
     members,
     peer,
@@ -32,8 +32,20 @@ from tests.harness.standalone import (
     steps_of,
     train,
 )
+from tests.harness.zookeeper.server import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
+
+LONG_SESSIONS = ("--set", "cluster.session_timeout=1000", "--set", "cluster.timeout=1000")
+
+
+@pytest.fixture
+def patient_zookeeper(tmp_path: Path, no_orphans: None) -> Iterator[str]:
+    """A server that allows `LONG_SESSIONS`, so that a test hangs if it depends on an expiry."""
+    with LocalEnsemble(
+        tmp_path / "zookeeper", 1, tick=200, more=["maxSessionTimeout=1000000"]
+    ) as ensemble:
+        yield ensemble.address
 
 
 def train_single_process(epochs: int) -> bytes:
@@ -52,24 +64,20 @@ def is_fully_replicated(peer: Running) -> bool:
 
 @pytest.mark.long  # test_train.py and end_to_end/test_resume.py do this without ZooKeeper
 def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
-    tmp_path: Path, zookeeper: str
+    tmp_path: Path, patient_zookeeper: str
 ) -> None:
-    address = f"{zookeeper}/{tmp_path.name}"
+    address = f"{patient_zookeeper}/{tmp_path.name}"
     length = ("--epochs", "8", "--set", "train.microbatches=2")
     folder, often = tmp_path / "run", ("--set", "checkpoint.every=0.1")
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
     hold = Hold(tmp_path, gradients=50)
     one_copy = {**DEVICE, **SLOW_WORKERS, **hold.env, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
-    with peers(tmp_path, address, *names, **one_copy) as started:
+    with peers(tmp_path, address, *names, options=LONG_SESSIONS, **one_copy) as started:
         where = ("--output", str(folder), *often)
         with train(address, *length, *where, cwd=tmp_path) as training:
             training.wait_until(lambda: any(folder.glob("checkpoints/*/manifest.json")))
-            began = time.monotonic()
             os.kill(started["shard-2"].process.pid, signal.SIGKILL)
             code, result = training.finish()
-        assert time.monotonic() - began < SESSION, (
-            "the failure was not detected before session expiry"
-        )
         assert (code, result["status"]) == (75, "failed")
         assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices", result["error"])
         hold.release()
@@ -83,21 +91,23 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
 
 
 @pytest.mark.long
-def test_run_survives_the_failure_of_each_shard(tmp_path: Path, zookeeper: str) -> None:
+def test_run_survives_the_failure_of_each_shard(tmp_path: Path, patient_zookeeper: str) -> None:
     # The first shard is both leader and scheduler. It restarts before the next one is killed.
-    address = f"{zookeeper}/{tmp_path.name}"
+    address = f"{patient_zookeeper}/{tmp_path.name}"
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
     length = ("--epochs", "30", "--set", "train.microbatches=2", "--output", "out")
     with (
         contextlib.ExitStack() as stack,
-        peers(tmp_path, address, *names, **DEVICE, **SLOW_WORKERS) as started,
+        peers(
+            tmp_path, address, *names, options=LONG_SESSIONS, **DEVICE, **SLOW_WORKERS
+        ) as started,
         train(address, *length, cwd=tmp_path) as training,
     ):
         training.wait_until(lambda: "step" in training.stderr)
         os.kill(started["shard-1"].process.pid, signal.SIGKILL)
         # Deposed by the failure detector, before its session expires.
         other = started["shard-2"]
-        other.wait_until(lambda: leader(other) not in (None, "shard-1"), SESSION / 2)
+        other.wait_until(lambda: leader(other) not in (None, "shard-1"))
         again = stack.enter_context(peer(tmp_path, address, "shard-1", **DEVICE))
         again.wait_until(lambda: is_fully_replicated(again))
         os.kill(started["shard-2"].process.pid, signal.SIGKILL)
@@ -108,10 +118,10 @@ def test_run_survives_the_failure_of_each_shard(tmp_path: Path, zookeeper: str) 
 
 
 def test_restarted_peer_replaces_its_dead_incarnation_immediately(
-    tmp_path: Path, zookeeper: str
+    tmp_path: Path, patient_zookeeper: str
 ) -> None:
-    address = f"{zookeeper}/{tmp_path.name}"
-    with peers(tmp_path, address, "shard", "worker-1") as started:
+    address = f"{patient_zookeeper}/{tmp_path.name}"
+    with peers(tmp_path, address, "shard", "worker-1", options=LONG_SESSIONS) as started:
         shard, worker = started["shard"], started["worker-1"]
         shard.wait_until(lambda: "monitoring worker-1" in shard.stderr)
 
@@ -122,11 +132,9 @@ def test_restarted_peer_replaces_its_dead_incarnation_immediately(
         before = incarnation()
         assert before is not None
         os.kill(worker.process.pid, signal.SIGKILL)
-        killed = time.monotonic()
         with peer(tmp_path, address, "worker-1") as again:
             # The next incarnation may replace it between two polls.
-            shard.wait_until(lambda: incarnation() != before, SESSION / 2)
-            assert time.monotonic() - killed < SESSION / 2, "its session was waited for"
+            shard.wait_until(lambda: incarnation() != before)
             again.wait_until(lambda: "listening on" in again.stderr)
             shard.wait_until(lambda: (incarnation() or 0) > before)
 

@@ -24,6 +24,7 @@ from paramserver.errors import (
 )
 from tests.harness.coordination_clusters import Cluster, T
 from tests.harness.every_backend import on_every_backend, within
+from tests.harness.virtual_time import takes
 
 
 @on_every_backend
@@ -143,7 +144,8 @@ async def test_a_lost_link_suspends_and_nothing_is_sent(cluster: Cluster) -> Non
     store.session.changes.subscribe(suspended.set)
     assert store.session.is_valid
     cluster.faults[store].cut(refuse=True)
-    await within(suspended.wait(), T / 3)
+    with takes(less_than=T / 3):
+        await within(suspended.wait())
     assert store.session.state is SessionState.SUSPENDED
     assert not store.session.is_valid
     with pytest.raises(Unavailable):
