@@ -51,8 +51,8 @@ def open_file(path: Path) -> BufferedReader | BytesIO:
     """Open a regular file for binary reading.
 
     Raises:
-        OSError: See `regular_file_size`; or the file is a pseudo-file such as those in /proc, which
-            report size 0 and may never reach EOF.
+        OSError: The path is not a regular file (see `regular_file_size`), or it is a pseudo-file such
+            as those in /proc, which report size 0 and may never reach EOF.
     """
     if regular_file_size(path):
         return path.open("rb")

@@ -31,7 +31,7 @@ NICENESS = 10
 class StorageCalls:
     """Bounds the number and the duration of calls to a storage.
 
-    The threads are its own, so that a file system that hangs blocks nothing but checkpoints.
+    The calls run on dedicated threads, so a file system that hangs blocks only checkpoints.
 
     Args:
         storage: The cluster's storage; None in a driver, and in a shard that has none.

@@ -76,10 +76,10 @@ class LogListing(NamedTuple):
     """The state of a log, as far as the names and sizes of its files show it.
 
     Attributes:
-        next: The position that the next record would take.
+        next: The position in the log at which the next record would be created.
         checkpoints: The positions of all checkpoints, the newest first. Some may be damaged.
         acknowledged: The positions of the checkpoints that were acknowledged.
-        damaged: The positions of the checkpoints that a restore has given up.
+        damaged: The positions of the checkpoints that a restore has found damaged and skipped.
         dropped: True if the table was dropped.
     """
 
@@ -137,7 +137,9 @@ class CheckpointLog:
         return listing
 
     def head(self, segment: int, owner: str) -> tuple[LogPosition, Manifest | None]:
-        """Prepare to write a checkpoint as the ``owner`` of ``segment``; raises like `open`.
+        """Prepare to write a checkpoint as the ``owner`` of ``segment``.
+
+        This method raises the same errors as `open`.
 
         Returns:
             The position for the new checkpoint, and the manifest of the previous one. The manifest is
@@ -166,11 +168,13 @@ class CheckpointLog:
         )
 
     def commit(self, position: LogPosition, manifest: Manifest) -> None:
-        """Make a checkpoint the newest. After an error, it may or may not be committed.
+        """Commit a checkpoint by creating its manifest at ``position`` in the log.
+
+        If this method raises an error, the checkpoint may or may not have been committed.
 
         Raises:
             StorageFailed: Some of its files are not in this directory.
-            NotReady: Another writer was first.
+            NotReady: Another writer has already taken this position.
             Fenced, Rejected: See `open`.
         """
         key, content = f"log/{position}.json", encode_manifest(manifest)
@@ -251,7 +255,7 @@ class CheckpointLog:
         return all(sizes.get(f"{manifest.folder}/{name}") == file.size for name, file in files)
 
     def collect(self, keep: int) -> None:
-        """Delete the checkpoints before the newest ``keep`` verified ones, and failed writers' files.
+        """Delete all but the newest ``keep`` verified checkpoints, and the files of failed writes.
 
         The invariant is that damage to one checkpoint never causes the deletion of another that is
         still needed. A checkpoint counts toward ``keep`` only if its manifest is intact, all its files

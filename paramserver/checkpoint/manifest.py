@@ -48,9 +48,10 @@ class Manifest(FrozenModel):
     Attributes:
         table: The table's name.
         spec: The table's specification.
-        owner: Identifies who may write to the checkpoint's segment of the log: an attempt of a table,
-            or the driver of a run.
-        time: When the checkpoint started, in Unix seconds. It has all pushes acknowledged by then.
+        owner: The ID of the only writer of the checkpoint's segment of the log. The writer is an
+            attempt of a table, or the driver of a run.
+        time: When the checkpoint started, in Unix seconds. The checkpoint contains every push that was
+            acknowledged by then.
         shards: The number of shards that held the table.
         folder: The folder of the checkpoint's files.
         slices: The version and the files of each slice.

@@ -22,8 +22,8 @@ class SliceFile(NamedTuple):
     Attributes:
         size: Its size in bytes.
         hash: Its BLAKE3 hash.
-        store: In a file of rows, the index of their row store.
-        rows: In a file of rows, their number.
+        store: If the file holds rows of a sparse table, the index of the row store that they belong to.
+        rows: If the file holds rows of a sparse table, the number of rows.
     """
 
     size: Annotated[int, Field(ge=0, le=MAX_FILE_BYTES)]
@@ -88,11 +88,12 @@ class PinSlices(RequestMessage[PinSlicesReply]):
     """Make a primary keep its slices' current versions, and the next few, for a checkpoint.
 
     Attributes:
-        checkpoint: The ID of this try to take a checkpoint.
-        leaving: If set, the slices accept no pushes for as long as this peer is a replica.
-        catch_up: With ``leaving``, the update count that slices may still reach first.
-        target: For a run, keep only each slice's first version with at least this many updates.
-            Repeat the request until all have it.
+        checkpoint: The ID of the checkpoint. Each retry has a new ID.
+        leaving: The peer that is shutting down, if any. The slices then accept no pushes for as long as
+            that peer is one of their replicas.
+        catch_up: If ``leaving`` is set, the update count up to which the slices still accept pushes.
+        target: For a run, keep only each slice's first version with at least this many updates. The
+            sender repeats the request until every slice has reached that version.
         export: True if the slices are pinned for a model file, which needs only their weights. An
             export does not interrupt a checkpoint that is in progress.
     """
@@ -111,8 +112,8 @@ class TransferStatus:
     """The reply to `WriteSlices` and to `LoadSlices`.
 
     Attributes:
-        written: None while the transfer is in progress. After that, the slices that were written.
-        pending: The files that the driver is to move with `RelayFile`.
+        written: The slices that were written, or None while the transfer is in progress.
+        pending: The files that the shard is waiting for the driver to read or write with `RelayFile`.
     """
 
     written: list[StoredSlice] | None
@@ -124,14 +125,14 @@ class WriteSlices(RequestMessage[TransferStatus]):
     """Make a primary store its pinned slices. Repeat the request to keep waiting.
 
     Attributes:
-        checkpoint: The ID that `PinSlices` had.
+        checkpoint: The ID under which `PinSlices` pinned the slices.
         folder: The folder of the files.
-        updates: The update count at which to store them. A slice that was pinned at a higher count
-            is stored at that one.
+        updates: The update count at which to store them. A slice that was pinned at a higher count is
+            stored at that higher count.
         exact: True to fail if a slice has passed ``updates`` without keeping that version.
-        path: For a run, where its checkpoints are. The files pass through the driver if this is None,
-            or if the primary does not have that storage.
-        known: The pending files that the driver is moving already.
+        path: The location of the run's checkpoints, if the table belongs to a run. The files pass
+            through the driver if this is None, or if the primary does not have that storage.
+        known: The files that the driver is already relaying, which the reply does not list again.
     """
 
     table: str

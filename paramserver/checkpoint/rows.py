@@ -7,8 +7,8 @@ Beside its dense tensors, the file has these for each sparse table:
     rows.<name>.checksums  uint64 [pages]: xxh3-64 of a page's weights, seeded with that of its keys.
                            Optional: remove it if you edit the rows.
 
-A page is as many rows as fit in 8 KiB with their keys, and at least one. It is checked when it is
-first used.
+A page consists of as many rows as fit in 8 KiB with their keys, and has at least one row. The checksum
+of a page is verified when the page is first read.
 """
 
 from __future__ import annotations
@@ -285,7 +285,7 @@ def add_rows(
         path: A safetensors file, such as one that `paramserver.training.task.Task.save` wrote.
         tables: The rows by table name: in memory, from `paramserver.config.spec.rows.coalesce`, or
             those of another model file, which are copied a few megabytes at a time.
-        target: If given, this file is written, and ``path`` stays as it is.
+        target: If given, the result is written to this file, and ``path`` is not changed.
 
     Raises:
         BadCheckpoint: One of the files is corrupt.

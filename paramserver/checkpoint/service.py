@@ -28,7 +28,7 @@ PROBE_INTERVAL = 5.0
 
 
 class CheckpointService:
-    """Checkpoints and restores one shard's slices. `run` must be running.
+    """Checkpoints and restores one shard's slices. The caller must keep `run` running.
 
     Args:
         me: This peer.

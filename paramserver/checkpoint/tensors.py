@@ -1,9 +1,10 @@
 """The safetensors codec of model files, checkpoints and blocks of examples.
 
 The format is https://github.com/huggingface/safetensors#format: the length of a JSON header, the
-header, and the tensors' bytes. Its library copies every tensor that it writes or reads, holds the GIL
-meanwhile, and orders the metadata randomly. This module copies nothing, streams tensors of any size,
-and writes the same bytes for the same input. The library still validates the files that are read.
+header, and the tensors' bytes. The safetensors library copies every tensor that it writes or reads,
+holds the GIL meanwhile, and orders the metadata randomly. This module copies nothing, streams tensors
+of any size, and writes the same bytes for the same input. The library still validates the files that
+are read.
 """
 
 from __future__ import annotations
@@ -234,11 +235,13 @@ class TensorWriter:
 def extend_safetensors(
     source: Path, target: Path, added: Mapping[str, TensorInfo]
 ) -> Iterator[TensorWriter]:
-    """Atomically write a copy of a safetensors file with more tensors, which the block appends.
+    """Atomically write a copy of a safetensors file with more tensors.
+
+    This is a context manager. The body of the ``with`` statement writes the added tensors.
 
     Args:
         source: The file whose metadata and tensors are copied.
-        target: The new file; it may be ``source``. It is unchanged if the block raises.
+        target: The new file; it may be ``source``. It is unchanged if the body raises an error.
         added: The tensors to add. They replace those of the same names.
 
     Yields:
@@ -247,7 +250,7 @@ def extend_safetensors(
     Raises:
         BadCheckpoint: ``source`` is not a valid safetensors file.
         NotReady: ``target`` cannot be written.
-        ValueError: The block did not fill all tensors.
+        ValueError: The body did not fill all tensors.
     """
     base = MappedTensors(source)
     kept = [name for name in base.tensors if name not in added]

@@ -27,10 +27,10 @@ class Command(NamedTuple):
     """A command that is imported on first use.
 
     Attributes:
-        target: Its function, as ``module:function``. The docstring is the command's help, and
-            may end with ``Examples:`` of up to 78 characters each, which fit 80 columns. A
-            parameter whose type is a dataclass stands for the options that are its fields. An
-            argument needs a metavar. One that takes several words is hidden and described in the
+        target: Its function, as ``module:function``. The docstring is the command's help, and may end
+            with ``Examples:`` of up to 78 characters each, which fit 80 columns. A parameter whose type
+            is a dataclass stands for the options that are its fields. An argument needs a metavar. An
+            argument that takes several words is hidden from the generated help and described in the
             docstring, because Typer would list it with its Python type.
         summary: One line for the list of commands.
         runs_script: True if everything after its first argument belongs to a script.

@@ -37,7 +37,8 @@ class ClusterTarget(NamedTuple):
 def resolve_cluster(options: ClusterOptions, run: str | None = None) -> ClusterTarget:
     """Return the cluster that the options select.
 
-    If they select none, that is the cluster of the local run called ``run``, or of the only one.
+    If the options name no cluster, the result is the cluster of the local run called ``run``. Without
+    ``run``, it is the cluster of the only local run.
 
     Raises:
         UserError: The options conflict, or several local runs match.

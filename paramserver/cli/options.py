@@ -91,7 +91,10 @@ class ClusterOptions:
         }
 
     def load(self, more: dict[str, object] | None = None, *, may_start: bool = False) -> PeerConfig:
-        """Load the configuration. If it listens beyond loopback, the secret file has a default.
+        """Load the peer's configuration.
+
+        If the peer listens on an address other than loopback, the secret file defaults to the cluster's
+        default secret file.
 
         Args:
             more: The keys that the command's other options set.

@@ -372,8 +372,9 @@ async def connect(
     Args:
         address: A peer's ``host:port``, or several separated by commas.
         cluster: The cluster's name (``cluster.name``).
-        secret_file: The file with the cluster's secret, or "" for none. Beyond loopback it defaults
-            to the file that ``paramserver start`` wrote, if it is in the home directory.
+        secret_file: The file with the cluster's secret, or "" for none. If the cluster is not on
+            loopback, it defaults to the file that ``paramserver start`` wrote, if it is in the home
+            directory.
         tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
             and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
         timeout: Seconds that a call may go without progress before it fails.

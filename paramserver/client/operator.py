@@ -53,7 +53,7 @@ class Operator(Client):
         """The name of the run to control.
 
         Raises:
-            NotReady: No run is in progress, or the selected one is not.
+            NotReady: No run is in progress, or the selected run is not in progress.
             UserError: Several runs are in progress, and none is selected.
         """
         cluster_map, name = self._maps.view.map, self.selected
@@ -151,8 +151,9 @@ class Operator(Client):
         """Replace the run's learning rate schedule with a constant rate.
 
         Returns:
-            The first BSP step with that rate. None in SSP and ASP, where it starts with each worker's
-            next assignment, or if the run's journal no longer has the change.
+            The first BSP step that uses the new rate. The result is None in SSP and ASP, where the rate
+            applies from each worker's next assignment. It is also None if the run's journal no longer
+            has the change.
 
         Raises:
             Rejected: The run uses a solver.

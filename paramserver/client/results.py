@@ -50,8 +50,8 @@ class PushResult:
     Attributes:
         committed: True if the push was applied and replicated; in BSP, if its step has completed.
         slices: The number of slices that received the push for the first time.
-        staleness: The updates that those slices applied since the pull that the gradient is based on,
-            summed over the slices.
+        staleness: The number of updates that those slices applied between the pull of the weights and
+            this push, summed over the slices.
         duplicates: The number of slices that already had the push, from an earlier retry.
     """
 

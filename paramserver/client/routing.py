@@ -184,7 +184,7 @@ class Router:
 
         Raises:
             UnknownTable: The table was dropped.
-            RolledBack: It went back to a checkpoint.
+            RolledBack: The table went back to a checkpoint.
         """
         cluster_map = self.source.view.map
         if self._known is None or self._known[0] is not cluster_map:
@@ -256,8 +256,8 @@ class Router:
 
         Args:
             send: Makes one attempt. A retry may group the same slices differently.
-            deadline: Nothing is retried after it; by default it is `timeout` seconds away. Progress
-                of any group restarts it.
+            deadline: The time after which no request is retried, by default `timeout` seconds from now.
+                It is extended whenever any group makes progress.
             slices: If given, only these slices get a request.
             arrays: The number of table-sized arrays that a request or its reply carries.
 

@@ -47,7 +47,7 @@ async def pull_rows(
 
     Raises:
         RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
-        ShardFull, StepNotOpen: Only with ``in_step``.
+        ShardFull, StepNotOpen: Raised only if ``in_step`` is True; see `PullRows`.
     """
     table, spec = router.table, router.entry.spec
     dims = [rows.dim for _, rows in spec.sparse_tables]

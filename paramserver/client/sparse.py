@@ -93,7 +93,7 @@ class SparseTableClient:
     Attributes:
         name: The table's name.
         dim: The number of weights in a row.
-        spec: The rows' width, optimizer, admission and expiry.
+        spec: The table's settings, such as its optimizer and the rules for creating and deleting rows.
 
     Example:
         ```python
@@ -164,12 +164,13 @@ class SparseTableClient:
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
 
         Returns:
-            Staleness (in updates) and duplicates, summed over slices.
+            The push's staleness (in updates) and the number of duplicates, each summed over the slices.
 
         Raises:
             UserError: The ids, a shape, ``scale`` or ``learning_rate`` is invalid; nothing was sent.
-            NonFinite: The gradients contain NaN or infinity, and nothing was sent; or the update would,
-                and each primary that detected this applied none of it.
+            NonFinite: The gradients contain NaN or infinity, and nothing was sent. It is also raised if
+                the update would produce such a value. Each primary that detected this has then applied
+                none of the update.
             ShardFull: A shard has no room for new rows, and applied none of its part. The error's
                 ``detail["ids"]`` are the ids of that part; all others were applied.
             RequestFailed: The outcome is unknown; calling again may apply the gradients twice.
@@ -204,7 +205,8 @@ class SparseTableClient:
 
         Raises:
             UserError, NonFinite: As in `push`; nothing was sent.
-            ShardFull: A shard has no room for new rows. Push the microbatch again once it has.
+            ShardFull: A shard has no room for new rows. Push the microbatch again once the shard has
+                room.
             DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
                 replicated until the step completes, and duplicates are ignored.
         """

@@ -225,7 +225,7 @@ class SyncTable(_SyncHandle[TableClient]):
             scale: A multiplier applied to the gradient before the optimizer step.
 
         Returns:
-            Staleness (in updates) and duplicates, summed over slices.
+            The push's staleness (in updates) and the number of duplicates, each summed over the slices.
 
         Raises:
             UserError: The gradient does not match the table's shapes.
@@ -273,7 +273,7 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
     Attributes:
         name: The table's name.
         dim: The number of weights in a row.
-        spec: The rows' width, optimizer, admission and expiry.
+        spec: The table's settings, such as its optimizer and the rules for creating and deleting rows.
 
     Example:
         ```python
@@ -489,8 +489,9 @@ def connect_sync(
     Args:
         address: A peer's ``host:port``, or several separated by commas.
         cluster: The cluster's name (``cluster.name``).
-        secret_file: The file with the cluster's secret, or "" for none. Beyond loopback it defaults
-            to the file that ``paramserver start`` wrote, if it is in the home directory.
+        secret_file: The file with the cluster's secret, or "" for none. If the cluster is not on
+            loopback, it defaults to the file that ``paramserver start`` wrote, if it is in the home
+            directory.
         tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
             and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
         timeout: Seconds that a call may go without progress before it fails.

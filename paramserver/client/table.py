@@ -270,13 +270,14 @@ class TableClient:
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
 
         Returns:
-            Staleness (in updates) and duplicates, summed over slices.
+            The push's staleness (in updates) and the number of duplicates, each summed over the slices.
 
         Raises:
             UserError: The gradient does not match the table's shapes, or ``scale`` or
                 ``learning_rate`` is out of range. Nothing was sent.
-            NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the update
-                would, and each primary that detected this applied none of it.
+            NonFinite: The gradient contains NaN or infinity, and nothing was sent. It is also raised if
+                the update would produce such a value. Each primary that detected this has then applied
+                none of the update.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
         values = flatten(self.name, gradient, self._spec)
@@ -308,7 +309,7 @@ class TableClient:
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
             slices: If given, only these slices are pushed.
-            rules: If given, the push joins a DiLoCo round, and the call waits for it.
+            rules: If given, the push joins a DiLoCo round, and the call waits until the round closes.
 
         Raises:
             Evicted: This worker was evicted from the run.
@@ -333,7 +334,7 @@ class TableClient:
 
             A shard may have forgotten this worker's earlier pushes, and so be unable to recognize
             retries. A push that was never sent before is then repeated with the flag ``first``, which
-            says that it is no retry.
+            tells the shard that the push cannot have been applied before.
             """
             group, chains = call.group, call.entry.chain_versions
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices

@@ -151,9 +151,9 @@ class FailureDetector:
 
         Each remote host is one domain, because its peers fail together if it loses power. This peer's
         own domain counts as responsive. A peer that was never reached and is not in the map is ignored,
-        because it may be reachable only from its own host. The exception is when all monitored peers
-        are like that and this peer does not host the coordinator: then this peer is probably the
-        isolated one.
+        because it may be reachable only from its own host. The exception is when none of the monitored
+        peers was ever reached or is in the map, and this peer does not host the coordinator: then this
+        peer is probably the isolated one.
         """
         silent, watched = self._peers_that_missed(missed), self._watched.keys()
         known = watched & (self._seen_alive | {member.id for member in self.view.map.members})
@@ -325,9 +325,9 @@ class FailureDetector:
         """Return a connection to a peer, or None if its liveness cannot be determined.
 
         Raises:
-            PeerGone: A later incarnation has the address; or the peer was seen alive and its
-                address now refuses connections or belongs to another peer. A peer never seen alive
-                may merely advertise a wrong address.
+            PeerGone: A later incarnation of the peer has the address. It is also raised if the peer was
+                seen alive, and its address now refuses connections or belongs to another peer. A peer
+                never seen alive may merely advertise a wrong address.
         """
         try:
             connection = await self.pool.connection(address, self.timeout)

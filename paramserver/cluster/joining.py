@@ -121,7 +121,7 @@ async def register(info: MemberInfo, members: Members, *, session_timeout: float
 
     Raises:
         NotReady: Another member has the same name, or the same address.
-        ConfigurationError: This shard has a storage and another has none, or the other way around.
+        ConfigurationError: Only one of this shard and another shard has ``cluster.storage`` set.
     """
     known = await members.read()
     for other in known if "shard" in info.roles else ():

@@ -82,7 +82,8 @@ class Chain(NamedTuple):
         replicas: The target number of members.
         owner: The table of the slices, or the run of the scheduler.
         target: The members once the move in progress is complete; empty if there is none.
-        handoff: True from a change of the members' order until all have the new primary's state.
+        handoff: True if the members were reordered, and not all of them have received the new primary's
+            state yet.
     """
 
     members: tuple[Member, ...]
@@ -147,12 +148,14 @@ class TableStorage(FrozenModel):
     """Where a durable table is checkpointed; see `paramserver.checkpoint.log`.
 
     Attributes:
-        identity: The ID of the storage. A shard with another neither writes nor loads the table.
+        identity: The ID of the storage. A shard whose storage has a different ID neither writes nor
+            loads the table.
         folder: The table's folder in ``cluster.storage``. It stays the same across restores.
         segment: The current segment of the table's checkpoint log. Each restore begins a later one.
         checkpointed: The Unix time up to which the storage has all acknowledged pushes. Before the
             first checkpoint, the time of the table's creation.
-        restoring: Until all slices are known to be loaded, the name of the manifest to restore.
+        restoring: The name of the manifest that is being restored. It is cleared once all slices are
+            known to be loaded.
     """
 
     identity: str
@@ -230,15 +233,15 @@ class RunEntry(FrozenModel):
     """An active run and its scheduler's chain. The chain fields are the same as in `Block`.
 
     Attributes:
-        tables: The names of the tables that are created and dropped with the run. The scheduler has
-            as many replicas as the first.
+        tables: The names of the tables that are created and dropped with the run. The scheduler has as
+            many replicas as the first of these tables.
         task: The kind of task, which tells workers whether they can compute for the run.
         workers: The names of the workers allotted to the run. None stands for all that can compute
             for it, so that workers join the only run without waiting for the leader.
         starved: True if the run has no worker only because other runs have them all.
         paused: True if the run gets no worker because its driver is gone.
-        tenure: The `RunSpec.tenure` of its driver, from which an earlier one learns that it was
-            replaced.
+        tenure: The `RunSpec.tenure` of the run's driver. A previous driver learns from this number that
+            it was replaced.
         config_lost: True from when the coordinator lost the run's configuration until its driver
             has resubmitted it. Otherwise a missing configuration means that the run was withdrawn.
     """
@@ -274,8 +277,9 @@ class QueuedRun(FrozenModel):
 
     Attributes:
         name: The run's name.
-        waits_for: The reason; it completes "waiting for".
-        behind_others: True if it could start but for other runs, so that its wait has no timeout.
+        waits_for: What the run is waiting for, worded to follow "waiting for" in a message.
+        behind_others: True if only other runs keep this run from starting. Its wait then has no
+            timeout.
     """
 
     name: str
@@ -292,7 +296,8 @@ class ClusterMap(FrozenModel):
         tables: The tables by name.
         runs: The active runs by name, the oldest first.
         queue: The runs that wait to start, in order; see `paramserver.cluster.leader.admission`.
-        restored: The ID of ``cluster.storage`` once all its tables are in the map; otherwise None.
+        restored: The ID of ``cluster.storage`` if all tables in that storage have been added to the
+            map, and otherwise None.
     """
 
     revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
@@ -414,7 +419,8 @@ class ClusterMap(FrozenModel):
         Args:
             name: The table name.
             spec: The table's shapes, optimizer and consistency model.
-            shards: The peers that may hold slices. A table with fewer slices goes to the least loaded.
+            shards: The peers that may hold slices. A table with fewer slices than there are shards goes
+                to the least loaded shards.
             attempt: The run's attempt; by default derived from the new revision.
             replicas: The target number of replicas per slice.
             creation: Idempotency token of the creating request.

@@ -38,8 +38,9 @@ class MapView:
         map: The cached map.
         lost: True if the coordinator has lost the map or rolled back to an older one.
         invalid: True if the coordinator's map cannot be read.
-        conflict: True if the coordinator has a different map with the same revision: after a
-            rollback, a leader wrote it without knowing of this one.
+        conflict: True if the coordinator has a different map with the same revision. This happens if
+            the coordinator was rolled back, and a leader then wrote a map without knowing of the cached
+            map.
         changes: Notified when ``map`` is replaced.
     """
 

@@ -103,11 +103,11 @@ class Problem(TypedDict):
 
 
 class RunCheckpoint(TypedDict):
-    """The age of the state to which a run would go back if it lost all replicas of a slice.
+    """The time of a run's last checkpoint, to which it would go back if it lost a slice.
 
     Attributes:
-        time: When its last checkpoint was written, or else when its attempt started, in Unix seconds
-            on the scheduler's clock.
+        time: When the last checkpoint was written, in Unix seconds on the scheduler's clock. Without a
+            checkpoint, it is the start of the run's attempt.
         saved: False if this attempt has not written a checkpoint yet.
     """
 
@@ -120,8 +120,8 @@ class PrimaryRows(TypedDict):
 
     Attributes:
         slices: The number of these slices.
-        rows: The rows of each sparse table, in the order of `TableSpec.sparse_tables`.
-        bytes: The memory of each, with its admission counters.
+        rows: The number of rows of each sparse table, in the order of `TableSpec.sparse_tables`.
+        bytes: The memory that each sparse table uses, including its admission counters.
     """
 
     slices: int
@@ -135,7 +135,8 @@ class ShardRows(TypedDict):
     Attributes:
         used: The bytes of all its replicas, including dense ones.
         limit: Its ``cluster.shard_memory``, beyond which it refuses new rows.
-        tables: Its primary slices with rows, by table.
+        tables: For each table, the sizes of the sparse tables in the slices that this shard is the
+            primary of.
     """
 
     used: Size
@@ -169,9 +170,10 @@ class GetHealthReply:
     """Reply to `GetHealth`.
 
     Attributes:
-        problems: The most serious first; none if the cluster is healthy.
+        problems: The cluster's problems, the most serious first. It is empty if the cluster is healthy.
         checkpoints: The checkpoint of each active run whose scheduler has reported one, by name.
-        rows: What each shard with sparse tables held a few seconds ago, by name.
+        rows: The memory use and row counts of each shard that has sparse tables, by the shard's name.
+            They are a few seconds old.
     """
 
     problems: list[Problem]
@@ -228,7 +230,8 @@ class DrainStatus:
         schedulers: The number of schedulers of which it is a replica.
         working: True until its worker has left the run.
         receivers: The addresses of the shards that are catching up to replace it.
-        hosts_coordinator: True if the cluster needs the peer even once it is empty.
+        hosts_coordinator: True if the peer hosts the coordinator, so the cluster needs it even after it
+            has drained.
     """
 
     slices: int
@@ -256,7 +259,7 @@ class StoredTable(NamedTuple):
     Attributes:
         name: The table's name.
         folder: Its folder in the storage.
-        segment: The highest log segment that it is known to have had.
+        segment: The highest known segment number of its checkpoint log.
         manifest: The name of its newest manifest.
         time: When that checkpoint was taken, in Unix seconds.
         shards: The number of shards that held the table then.

@@ -26,7 +26,7 @@ class ReplicationLink(NamedTuple):
 
     Attributes:
         successor: The next replica in the chain.
-        owner: The table whose slices, or the run whose commands, are replicated.
+        owner: The name of the table or run that is being replicated.
         snapshots: True for snapshots to a joining replica, False for incremental changes.
     """
 

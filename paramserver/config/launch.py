@@ -88,8 +88,9 @@ class SlurmConfig(Section):
             cannot set this key.
         directory: A directory that the compute nodes share with this machine, for the secret and the
             output of running jobs. Defaults to the run's directory.
-        submit: Whether to submit jobs even from inside an allocation. By default, the peers run as
-            its job steps, and ``partition``, ``account``, ``qos``, ``time`` and ``options`` are unused.
+        submit: Whether to submit jobs even from inside an allocation. By default, the peers run as job
+            steps of the allocation, and ``partition``, ``account``, ``qos``, ``time`` and ``options``
+            are unused.
     """
 
     partition: Text | None = None

@@ -144,12 +144,12 @@ class ConfigLayers:
 
 
 def to_options(values: Mapping[str, object]) -> list[str]:
-    """Return the words of a command line.
+    """Convert option values and configuration keys to a list of command-line arguments.
 
     Args:
-        values: By the name of an option, such as "--join", or by a key for ``--set``, such as
-            "cluster.name". None is omitted. An option is a flag if its value is a Boolean, and is
-            repeated if it is a list.
+        values: The values by option name, such as "--join", or by configuration key, such as
+            "cluster.name". A key is passed with ``--set``. A value of None is omitted. An option is a
+            flag if its value is a Boolean, and is repeated if it is a list.
     """
     words = []
     for key, value in values.items():

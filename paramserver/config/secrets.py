@@ -57,7 +57,8 @@ def read_default_secret(cluster: str, addresses: Iterable[str]) -> bytes:
 
     Args:
         cluster: The cluster's name.
-        addresses: Where the cluster is, as ``host:port``. The file is not for a cluster on loopback.
+        addresses: The cluster's addresses, as ``host:port``. The default file is not used for a cluster
+            on loopback.
 
     Raises:
         ConfigurationError: The file is too short, or accessible to other users.
@@ -73,7 +74,8 @@ def read_secret(config: PeerConfig, join: str | None) -> bytes:
     The result is empty if there is no secret; see `read_default_secret`.
 
     Args:
-        config: The configuration. With ``cluster.insecure`` or ``cluster.tls``, there is no default.
+        config: The configuration. If ``cluster.insecure`` or ``cluster.tls`` is set, the default file
+            is not used.
         join: The coordinator's address; None for the configured ZooKeeper, if any.
 
     Raises:

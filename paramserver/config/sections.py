@@ -208,16 +208,17 @@ class ClusterConfig(Section):
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
         placement_group: A label for shards that are well connected with each other; not a failure
-            domain. All replicas stay in the group with the most hosts while it suffices. Shards
-            without a label are a group too, so it is enough to label one behind a slow link.
+            domain. All replicas stay in the group with the most hosts as long as that group is large
+            enough. Shards without a label form a group too, so it is enough to label the shard that is
+            behind a slow link.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
         max_workers: The most workers that a run gets. A run that starts its own peers requests this
             many, begins as soon as ``peers`` or ``workers`` of them are ready, and grows as the others
             arrive; ``--peers 2:8`` sets both keys. On a standing cluster the default is no limit.
-        shard_memory: The memory that a shard offers for slices, in bytes or with a binary unit: "4G".
-            A run that would exceed it is queued. Defaults to 80 % of the machine's or container's.
+        shard_memory: The memory that a shard offers for slices, in bytes or with a binary unit: "4G". A
+            run that would exceed it is queued. Defaults to 80 % of the machine's or container's memory.
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable; and
             how long ``start`` and ``worker`` wait for their coordinator.

@@ -262,7 +262,7 @@ class Drain:
     async def _save_blocker(self, driver: tuple[str, int] | None) -> str | None:
         """Return who must become reachable before a run can be saved, or None if nobody must.
 
-        The answer is the coordinator or the run's driver.
+        The result names either the coordinator or the run's driver.
 
         During a coordinator outage, a responsive driver can still save the run. If the run's driver is
         unknown, any driver counts.

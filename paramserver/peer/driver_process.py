@@ -28,12 +28,14 @@ ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 
 class DriverJob(FrozenModel):
-    """What a shard tells its driver. Nothing in ``config`` comes from the run's submitter.
+    """The settings that a shard passes to the driver process that it starts for a detached run.
+
+    Nothing in ``config`` comes from the run's submitter.
 
     Attributes:
         name: The name of the driver's peer.
         config: The shard's configuration, with free ports.
-        state: The run, and the tenure that the shard has claimed.
+        state: The run's stored state, with the tenure that the shard has claimed for the new driver.
         log: The file that receives the driver's output.
     """
 

@@ -60,9 +60,10 @@ class Channel(Protocol):
         Args:
             message: The request.
             body: Buffers to send after the message; they must not change during the call.
-            timeout: Seconds that the request may go without progress. Progress is the transfer of
-                its body or reply, of data queued ahead of them, or of data that the handler is
-                replicating, at `paramserver.base.timing.MIN_TRANSFER_RATE` or faster.
+            timeout: Seconds that the request may go without progress. The request makes progress while
+                relevant data is transferred at `paramserver.base.timing.MIN_TRANSFER_RATE` or faster.
+                That data is its body or reply, data queued ahead of them, or data that the handler is
+                replicating.
             into: Buffers that receive the reply's body, if it has one. Their total size must match.
             attempt: The attempt of the run or table that the request belongs to.
             on_progress: Called with a byte count about every tenth of `cluster.timeout` while a

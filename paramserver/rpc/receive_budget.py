@@ -121,9 +121,10 @@ class ReceiveQuota:
 class ReceiveBudget:
     """Bounds the memory that all connections of a peer hold in request bodies.
 
-    A body that does not fit waits, unless nothing else is held: then it may exceed the budget,
-    since the frame size limit still applies. Waiting connections are served in FIFO order, so large
-    bodies do not starve. A connection that is at its own quota does not block others.
+    A body that does not fit waits for memory. If no other body is held, it is admitted even though it
+    exceeds the budget, because the frame size limit still bounds it. Waiting connections are served in
+    FIFO order, so large bodies do not starve. A connection that is at its own quota does not block
+    others.
 
     Args:
         total: The budget in bytes.

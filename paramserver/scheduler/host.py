@@ -296,7 +296,7 @@ class SchedulerHost:
         peer.
 
         Args:
-            name: The run; by default one that this peer serves, or else the map's default run.
+            name: The run; by default a run that this peer serves, or else the map's default run.
 
         Returns:
             The status, or None if no such run is active.

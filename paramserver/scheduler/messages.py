@@ -143,10 +143,11 @@ class SyncState:
 
     Attributes:
         due: The number of the newest synchronization that any worker has begun.
-        workers: The workers that hold assignments, and so take part in a round.
-        stalled: How many of those workers a round does not wait for; see `RangeAssigner.stalled`.
+        workers: The number of workers that hold assignments, and so take part in a round.
+        stalled: How many of the ``workers`` a round does not wait for; see `RangeAssigner.stalled`.
         assignments: This worker's assignments that it did not know yet, in order.
-        drained: True if it gets no further assignment for now, so it must synchronize all that it has.
+        drained: True if the worker gets no further assignment for now, so it must synchronize all its
+            changes.
         batch_size: Examples per local step.
         learning_rate: See `TrainRange`.
     """
@@ -185,7 +186,8 @@ class StepProgress(NamedTuple):
     Attributes:
         step: The step that it is working on or waiting for. Metrics of earlier steps are reported.
         committed: All steps before this one are committed on every slice.
-        plan: Revision of the plan that it is following or has completed; None if it gave up.
+        plan: Revision of the plan that it is following or has completed; None if the worker has
+            abandoned its plan.
         remaining: Estimated seconds until it pushes `step`; None if it is not computing.
     """
 
@@ -201,11 +203,12 @@ class SyncProgress(NamedTuple):
     Attributes:
         sync: The number of the last synchronization that it began.
         known: The number of the newest assignment that it knows.
-        wanted: The minibatches for which it would like another assignment.
+        wanted: The number of further minibatches that the worker asks to be assigned.
         trained: The examples that it has trained since it last asked for work.
-        pushed: The newest synchronization for which it began a push. It exceeds ``sync`` while the
-            worker pushes all fragments before a validation or at the end.
-        closed: The newest synchronization whose round it has seen close, apart from those last pushes.
+        pushed: The newest synchronization for which it began a push. This number exceeds ``sync`` while
+            the worker pushes all fragments before a validation or at the end.
+        closed: The newest synchronization whose round it has seen close, not counting the pushes before
+            a validation or at the end.
     """
 
     sync: Increment
@@ -223,7 +226,7 @@ class Speed(NamedTuple):
         example: Compute time per example.
         transfer: Network time per table-sized array.
         step: Duration of a whole step, including the wait for other workers; 0 if unknown.
-        warm: False while the estimate is too young to compare workers by it.
+        warm: False until enough steps were measured to compare this worker with others.
     """
 
     example: Duration = 0.0
@@ -310,8 +313,9 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         progress: The worker's position in BSP training.
         speed: Its speed, if it has computed a microbatch since its previous report.
         number: Sequence number, starting at 1. A report that is sent twice is counted once.
-        reserve: In SSP and ASP, reply with the assignment that follows the current one, if there is one
-            now. The worker may compute on it at once, but push only after the current one is done.
+        reserve: In SSP and ASP, True to request the assignment that follows the current assignment, if
+            one is available now. The worker may compute on the new assignment at once, but may push
+            only after the current assignment is done.
         initialized: The worker has uploaded the initial weights.
         seconds: How the worker spent its training time since its previous report.
         repeated: Examples to be recomputed after an abandoned push that some primaries may have
@@ -435,8 +439,10 @@ class Directive:
     Attributes:
         revision: The run's change counter.
         attempt: The run's current attempt.
-        initializing: Upload the checkpoint or initial weights for this attempt, if there are any.
-        save_best: Save these weights and send `BestModelSaved`. Training waits until then.
+        initializing: True if the driver must upload the checkpoint or initial weights for this attempt,
+            if there are any.
+        save_best: If set, the driver must save these weights as the best model and send
+            `BestModelSaved`. Training waits until then.
         checkpoint: Number of the next checkpoint, or None if none can be taken now.
         checkpoint_requested: An operator requested a checkpoint.
         finished: The run has ended; fetch the result.
@@ -480,7 +486,8 @@ class SnapshotAt:
             reached; use `AwaitSnapshot` to wait for it.
         unavailable: There will be no state for `step`: training ended, no workers are left, or the
             step has passed.
-        chain_version: Read the current weights only from primaries with at least this version.
+        chain_version: The driver may read the current weights only from primaries that have at least
+            this chain version.
     """
 
     step: int | None
@@ -538,7 +545,8 @@ class TakeSnapshot(RequestMessage[SnapshotAt]):
     Attributes:
         ahead: In BSP with active workers, take the snapshot this many steps from now. Otherwise the
             snapshot is taken immediately.
-        committed: The step that all slices are at, if no worker lived to report it.
+        committed: The step that all slices have reached. The driver sends it if the workers died before
+            they could report it.
     """
 
     run: str

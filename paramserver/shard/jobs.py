@@ -60,7 +60,8 @@ class Updates:
 
     Attributes:
         optimizer: The optimizer.
-        measured: True if the gradient norms were measured, so each update's ``bounded`` is final.
+        measured: True if the gradient norms were measured, so each update's ``bounded`` flag needs no
+            further check.
         updates: One update per range.
         zeroed: Optimizer state arrays to zero first, also when the operation is retried.
     """

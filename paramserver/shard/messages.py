@@ -114,9 +114,10 @@ class Initialize(RequestMessage[InitializeReply]):
 class PullReply:
     """Reply to `Pull`: the version of each slice. Body: the weights.
 
-    If the long poll timed out, ``ready`` is False, the body is empty, ``reason`` says what the table
-    is waiting for, and the client should retry. In BSP, all steps below ``committed`` are committed
-    on these slices. The reply to a compressed pull names the worker's new shadows in ``shadows``.
+    If the long poll timed out, ``ready`` is False, the body is empty, ``reason`` says what the table is
+    waiting for, and the client should retry. In BSP, all steps below ``committed`` are committed on
+    these slices. In the reply to a compressed pull, ``shadows`` names the approximate weights that the
+    worker holds after it has applied the reply.
     """
 
     ready: bool
@@ -130,9 +131,9 @@ class PullReply:
 class Pull(RequestMessage[PullReply]):
     """Request the weights of slices. In BSP, ``step`` selects the weights at the start of that step.
 
-    If ``uncommitted`` is True, the reply does not wait until those weights are replicated. If
-    ``shadows`` names the shadow that ``worker`` holds of each slice, the reply is compressed; see
-    `paramserver.shard.compression.shadows`.
+    If ``uncommitted`` is True, the reply does not wait until those weights are replicated. To get a
+    compressed reply, the request names the approximate weights (the shadow) that ``worker`` holds of
+    each slice in ``shadows``; see `paramserver.shard.compression.shadows`.
     """
 
     table: str
@@ -205,7 +206,8 @@ class Push(RequestMessage[PushReply]):
         encoded: True if the gradient is compressed with the table's codec.
         rules: If given, the gradient joins a DiLoCo round, and the shard replies without waiting for
             it.
-        poll: True to wait for the round of a push that the shard already has. There is no body.
+        poll: True if the shard already has this push, and the request only waits for its DiLoCo round
+            to close. The request then has no body.
     """
 
     table: str
@@ -260,8 +262,9 @@ class PushSums(RequestMessage[PushSumsReply]):
         early: True to reply as soon as the step is applied, although a failover may still undo it.
             Otherwise the reply waits until the step is committed.
         return_weights: True if the reply should carry the next step's weights, which saves a pull.
-        measure: With global-norm clipping, True to reply as soon as the slices' squares are known,
-            unless the request covers the whole table, so that the shard knows the norm itself.
+        measure: With global-norm clipping, True to reply as soon as each slice's sum of squares is
+            known. It is ignored if the request covers the whole table, because the shard then computes
+            the norm itself.
         norm: The norm of the step's summed gradient, from the squares of all slices.
         learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
         groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
@@ -330,7 +333,8 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
 
     Attributes:
         wait: The longest long poll that the client accepts.
-        ticket: From the previous reply, to keep waiting for the same checkpoint.
+        ticket: The ticket from the previous reply. Sending it back continues the wait for the same
+            checkpoint.
         leaving: The replica that is shutting down, if it requests a last checkpoint before it exits.
     """
 

@@ -114,7 +114,8 @@ class Slice:
         step: The current BSP step.
         current: The newest weights; None before initialization.
         committed: The weights that readers see. They lag ``current`` until replicated.
-        replicated: True if the replication layer calls `commit`; otherwise `publish` does.
+        replicated: True if the replication layer calls `commit`. Otherwise `publish` commits each
+            update at once.
         retained_steps: The number of previous BSP steps whose weights are kept.
         state: The optimizer state arrays.
         squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
@@ -124,7 +125,8 @@ class Slice:
         round: In DiLoCo, the open round, if any.
         applied_round: The DiLoCo round that produced ``current``. It is kept until the successor has
             it.
-        past_rounds: The examples of the latest rounds that this primary applied, newest first.
+        past_rounds: The number of examples in each of the latest rounds that this primary applied,
+            newest first.
         shadows: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.

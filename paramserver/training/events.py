@@ -41,7 +41,8 @@ Sink = Callable[[Event], None]
 class EventStream:
     """Turns successive documents of one run into events, each delivered once and in order.
 
-    Call the stream with each document. The cursor restarts with every attempt of the run.
+    Call the stream with each document. Events are numbered within an attempt, so the stream starts over
+    with each new attempt of the run.
 
     Args:
         sinks: Callbacks that receive every event.

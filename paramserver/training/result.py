@@ -33,8 +33,10 @@ class Result:
         samples_per_second: Mean training throughput.
         time_breakdown: Seconds of ``compute``, ``network`` and ``waiting`` in the last attempt, in
             ``total`` and for each of the ``workers``; None if the run never started.
-        bottleneck: One line on where that time went; None after less than a minute of training.
-        approximation: With compression or DiLoCo, one line on the guarantee that they give up.
+        bottleneck: One line that says what the workers spent most of their time on; None after less
+            than a minute of training.
+        approximation: If the run uses compression or DiLoCo, one line that says which guarantee it
+            gives up.
         loss: Training loss of the last epoch.
         objective: Final objective value of a full-batch solver, or None.
         test_loss: Loss on the test data, or None without test data.

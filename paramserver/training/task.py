@@ -87,8 +87,9 @@ class StepResult:
         finite: False if the loss, or the update to be pushed, contains NaN or infinity. The worker
             also checks the update, unless it comes from a `CheckedCompute`.
         measured: Task-defined statistics of test examples, passed to the driver unchanged.
-        weight: What the gradient and ``sums`` are summed over, such as the number of tokens; may be
-            0. None means ``examples``. A step's gradient is divided by its summed weight.
+        weight: The count of the items that the gradient and ``sums`` are summed over, such as the
+            number of tokens; may be 0. None means ``examples``. A step's gradient is divided by its
+            summed weight.
         unused: Ascending ranges ``(start, stop)`` of trainable elements that got no gradient, and are
             zero in the output. The optimizer skips those that no microbatch of the step used.
         groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
@@ -251,8 +252,8 @@ class RowReader(Protocol):
 
         Args:
             table: The name of a sparse table.
-            ids: int64 [n]; they may repeat. The very array that `SparseCompute.row_ids` returned needs
-                no pull.
+            ids: int64 [n]; they may repeat. If this is the same array object that
+                `SparseCompute.row_ids` returned, its rows have already been pulled.
 
         Returns:
             float32 [n, dim].
@@ -415,9 +416,9 @@ class Task(Protocol):
     def blobs(self) -> Mapping[str, Path]:
         """Return the files that workers may download, by `paramserver.base.files.content_hash`.
 
-        Each has at most 1 GiB, and must stay in place until the run ends. Lookups happen in a
-        thread, and may block to rebuild a file. Return an empty mapping if the workers have their
-        own data.
+        Each file has at most 1 GiB, and must stay in place until the run ends. Lookups happen in a
+        thread, and may block to rebuild a file. Return an empty mapping if the workers have their own
+        data.
         """
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:

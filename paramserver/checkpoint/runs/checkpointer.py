@@ -2,8 +2,8 @@
 
 If the run's directory lies in the cluster's storage, the shards write and read the slices themselves,
 in parallel. Otherwise the same files pass through the driver; see
-`paramserver.checkpoint.slices.relay`. A shard that fails to use the storage also gets the driver's
-help, so one lost mount stops no run.
+`paramserver.checkpoint.slices.relay`. If a shard cannot use the storage, its files pass through the
+driver too, so a lost mount on one machine does not stop the run.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ class Checkpointer:
 
     Attributes:
         snapshots: Pins the run's slices.
-        relays_next: True if the shards have failed to write a checkpoint, so the next try is relayed.
+        relays_next: True if the shards have failed to write a checkpoint, so the files of the next
+            checkpoint will pass through the driver.
     """
 
     def __init__(
@@ -100,14 +101,16 @@ class Checkpointer:
         Args:
             log: Where to commit the checkpoint.
             opaque_files: Returns further files for the checkpoint, given the scheduler's state.
-            check: Called just before the commit, which it prevents by raising.
+            check: Called just before the commit. It can raise an error to prevent the commit.
             keep: The number of checkpoints to keep. Only `MIN_KEPT` are kept if the disk is full.
-            training: False if the run has ended, so that the shards need no memory for its updates.
+            training: False if the run has ended. The shards then reserve no memory for updates during
+                the checkpoint.
 
         Raises:
             StorageFailed: The directory is full or unavailable.
             LockLost: Another driver has taken over.
-            ParamserverError: See `RunSnapshots.take`. A failover of a primary also ends the try.
+            ParamserverError: See `RunSnapshots.take`. A failover of a primary also makes this call
+                fail.
         """
         run, spec, checkpoints, started = self._calls.run, self._spec, log.checkpoints, time.time()
         position, previous = await run(log.take_over)

@@ -41,7 +41,7 @@ class ModelExport:
         calls: Runs the blocking calls.
 
     Attributes:
-        slices: The slices whose files were collected. Whoever collects them sets this.
+        slices: The slices whose files were collected. The caller sets this attribute.
     """
 
     def __init__(self, spec: TableSpec, scratch: Path, calls: StorageCalls) -> None:

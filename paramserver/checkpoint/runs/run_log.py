@@ -35,7 +35,7 @@ class RunLog:
         owner: The ID that this driver had earlier, if it continues an interrupted upload.
 
     Attributes:
-        newest: The manifest that this driver has committed last, if any.
+        newest: The last manifest that this driver has committed, if any.
     """
 
     def __init__(

@@ -95,7 +95,8 @@ class RunSnapshots:
         """Yield a function that pins the run's slices, and unpin them afterwards.
 
         Args:
-            reserve: True if the run trains meanwhile; see `Primaries.reserve`.
+            reserve: True if the run continues to train while its slices are pinned; see
+                `Primaries.reserve`.
             export: True if only the weights will be read. One checkpoint and one export can be in
                 progress at the same time.
         """

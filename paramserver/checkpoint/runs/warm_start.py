@@ -19,11 +19,12 @@ class WarmStart:
     Args:
         spec: The run's table.
         weights: The model's dense weights, float32 [size].
-        rows: Its sparse tables. One is used only if ``spec`` has a sparse table with the same name and
-            dimension. The run's other sparse tables start empty.
+        rows: The model's sparse tables. Each is used only if ``spec`` has a sparse table with the same
+            name and dimension. The run's other sparse tables start empty.
 
     Attributes:
-        slices: The entry of each slice. The files have no size or hash, as they are made on demand.
+        slices: The manifest entry of each slice. The files have no size or hash, as they are made on
+            demand.
     """
 
     def __init__(self, spec: TableSpec, weights: Floats, rows: Mapping[str, MappedRows]) -> None:

@@ -162,7 +162,9 @@ async def restore_slice(
     slice_: Slice,
     is_wanted: Callable[[], bool],
 ) -> bool:
-    """Initialize a slice from its files; return False once it no longer ``is_wanted``.
+    """Initialize a slice from its files in a checkpoint.
+
+    The function stops early and returns False if ``is_wanted()`` becomes False.
 
     Raises:
         BadCheckpoint: A file is missing, corrupt, or does not match the table.

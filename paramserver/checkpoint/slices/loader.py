@@ -35,9 +35,9 @@ MAX_ERRORS = 10
 
 @dataclass(eq=False, repr=False)
 class SliceLoader:
-    """Loads tables and runs, and gives the leader access to the storage.
+    """Loads a shard's slices from checkpoints, and accesses the storage on behalf of the leader.
 
-    `run` must be running.
+    The caller must keep `run` running.
 
     Args:
         store: The slices of which this peer is the primary.

@@ -33,7 +33,9 @@ MIN_RESERVED_SIZE = 1 << 22
 
 
 class Primaries:
-    """The primaries of a table in one cluster map. Nothing is retried: a failover ends the try.
+    """Sends checkpoint requests to the primaries that a table has in one cluster map.
+
+    No request is retried, so a failover makes the checkpoint fail.
 
     Args:
         pool: Connections to the shards.

@@ -40,15 +40,21 @@ class _Waiting:
 
 
 class FileRelay:
-    """A shard's side of the relay. Each slice of a transfer has at most one pending file.
+    """Holds the checkpoint files that a shard is waiting for the run's driver to write or read.
 
-    A transfer is named by its table and by the ID that the driver has given it.
+    A shard that cannot reach the run's directory relays its checkpoint files through the driver. A file
+    is *pending* from when the shard asks for it to be relayed until the driver sends a `RelayFile`
+    request for it. Each slice has at most one pending file per transfer.
+
+    A transfer is the writing or loading of one checkpoint. It is identified by the table's name and an
+    ID that the driver chooses.
 
     Args:
         timeout: ``cluster.timeout`` in seconds.
 
     Attributes:
-        changes: Notified when a file becomes pending. Notify it also when a transfer ends.
+        changes: Notified when a file becomes pending. The owner must also notify it when a transfer
+            ends.
     """
 
     def __init__(self, timeout: float) -> None:
@@ -83,9 +89,10 @@ class FileRelay:
     async def exchange(
         self, transfer: tuple[str, str], index: int, number: int, pieces: Sequence[Content]
     ) -> bytes:
-        """Wait until the driver has moved a file, and return the content that the driver has sent.
+        """Wait until the driver has written or read one checkpoint file for this shard.
 
-        ``pieces`` are the content of a file to write, and are empty for a file to read.
+        To write a file, pass its content as ``pieces``. To read a file, pass no pieces, and the result
+        is its content.
 
         Raises:
             NotReady: The driver has stopped polling.
@@ -141,7 +148,7 @@ async def follow_transfer(
     Polling continues while files are being moved, so a slow directory does not look like a dead driver.
 
     Args:
-        poll: Sends the request, given the files that are being moved.
+        poll: Sends the primary one long poll, given the files that the driver is already relaying.
         move: Reads or writes one file for the primary.
 
     Returns:

@@ -48,7 +48,7 @@ class _Session:
     """A checkpoint or an export that is in progress.
 
     Attributes:
-        checkpoint: The ID that its initiator has given it.
+        checkpoint: The ID of the checkpoint or export, which the requester has chosen.
         work: Its pinned slices.
         log: The log of a durable table; None for a run.
         seen: The event loop time of its last request.
@@ -79,7 +79,8 @@ class _Pause:
         attempt: The table's attempt.
         leaving: The replicas that are shutting down. The pause lasts while any is a replica.
         limit: See `ShardTable.update_limit`.
-        saved: The last checkpoint, from when it is durable until any primary may accept pushes again.
+        saved: The table's final checkpoint. It is set when that checkpoint is durable, and cleared as
+            soon as any primary may accept pushes again.
     """
 
     attempt: int
@@ -90,7 +91,10 @@ class _Pause:
 
 @dataclass(eq=False, repr=False)
 class SliceWriter:
-    """Serves the requests of `paramserver.checkpoint.slices.primaries`. `run` must be running.
+    """Pins a shard's slices and writes them to checkpoints, at the request of other peers.
+
+    The requests come from `paramserver.checkpoint.slices.primaries`. The caller must keep `run`
+    running.
 
     Args:
         store: The slices of which this peer is the primary.

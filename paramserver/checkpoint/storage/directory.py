@@ -108,9 +108,9 @@ class View(Directory):
     """A folder of another directory, which may be the root of an initialized storage.
 
     A file system that is not mounted looks like an empty folder, and accepts writes. The view of a
-    storage therefore checks the marker before it changes anything, and after each result from which a
-    caller could conclude that a file is absent. A dropped or swapped mount then raises `StorageFailed`
-    until the right one is back.
+    storage therefore checks the marker file, which holds the storage's ID, before it changes anything,
+    and after each result from which a caller could conclude that a file is absent. A dropped or swapped
+    mount then raises `StorageFailed` until the right one is back.
 
     Args:
         base: The directory that holds the files.

@@ -28,7 +28,9 @@ from paramserver.errors import ConfigurationError, NotReady, StorageFailed, User
 
 
 def init_storage(location: str | Path) -> tuple[Directory, bool]:
-    """Give a folder or a URL an ID unless it has one. A folder is created, but no missing parent.
+    """Initialize a folder or a URL as a storage by giving it an ID, unless it already has an ID.
+
+    A missing folder is created, but its parent folder must exist.
 
     Returns:
         The storage's root, and whether this call initialized it.

@@ -64,7 +64,7 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
 
 
 def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
-    """Give up a table's damaged checkpoints, so that it is restored from the newest intact one.
+    """Mark a table's damaged checkpoints, so that a restore uses the newest intact checkpoint.
 
     Every file is verified against its checksum. Nothing is deleted.
 

@@ -50,9 +50,9 @@ class _Schedule:
         due: The event loop time of the next periodic checkpoint.
         requested: The highest number that a client waits for.
         started: The number of the last checkpoint that started.
-        ended: The number of the last one that ended.
-        succeeded: The number of the last one that succeeded.
-        saved: The number of the last one that succeeded with the table paused for a shutdown.
+        ended: The number of the last checkpoint that ended, whether or not it succeeded.
+        succeeded: The number of the last checkpoint that succeeded.
+        saved: The number of the last checkpoint that succeeded with the table paused for a shutdown.
         leaving: The peer for whose shutdown the next checkpoint was requested, if any.
         error: Why the last checkpoint failed.
         failures: The number of failures in a row.
@@ -85,7 +85,7 @@ class _Schedule:
 
 @dataclass(eq=False, repr=False)
 class TableCheckpointer:
-    """Takes checkpoints periodically and on request. `run` must be running.
+    """Takes checkpoints of durable tables periodically and on request, while `run` is running.
 
     Args:
         me: This peer.
@@ -249,11 +249,11 @@ class _Checkpoint:
         self._id = ""
 
     async def take(self, schedule: _Schedule, writer: str, started: float) -> None:
-        """Make the storage hold every push that was acknowledged before this call.
+        """Take a checkpoint that contains every push that was acknowledged before this call.
 
         Args:
             schedule: The table's earlier checkpoints.
-            writer: Distinguishes this try from all others.
+            writer: A unique ID for this checkpoint, which differs on each retry.
             started: The current Unix time.
         """
         entry, primaries, run = self._entry, self._primaries, self._calls.run

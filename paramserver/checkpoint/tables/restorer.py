@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 class Restorer:
     """Restores tables after a restart of the cluster, and after the loss of all replicas of a slice.
 
-    Idle unless this peer is the leader and the shards have a storage.
+    The restorer does nothing unless this peer is the leader and the shards have a storage.
 
     Args:
         leader: Writes the cluster map.

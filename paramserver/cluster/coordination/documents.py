@@ -1,8 +1,8 @@
 """Versioned JSON documents with compare-and-set updates and watches.
 
 Each value is stored with the ID of the request that wrote it. If the reply to a write is lost, the
-writer syncs and reads the znode: its own request ID means success, an unchanged version means that
-the write was not applied, and anything else means that another writer got there too.
+writer syncs and reads the znode: its own request ID means success, an unchanged version means that the
+write was not applied, and anything else means that another writer has changed the document meanwhile.
 """
 
 from __future__ import annotations

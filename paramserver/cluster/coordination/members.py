@@ -60,7 +60,7 @@ class MemberInfo:
         leaving: True while the peer drains: it hands off its slices and is assigned no new ones.
         task: The kind of task that a worker computes; see `WorkerScope`.
         run: The only run that a worker computes for, if it is pinned to one.
-        declined: The (name, attempt) of the active runs that a worker failed at or was banned from.
+        declined: The name and attempt of each active run in which this worker failed or was banned.
         memory: The bytes that a shard offers for slices; None for no limit.
         storage: The ID of a shard's ``cluster.storage``, if it has one.
         placement_group: A shard's ``cluster.placement_group``.

@@ -52,7 +52,7 @@ class Records:
         """Write a run's configuration, or delete it if None, unless it changed since ``previous``.
 
         Raises:
-            BadVersion: It has changed.
+            BadVersion: The stored configuration is no longer ``previous``.
             StoreError: See `Documents.compare_and_set`.
         """
         path, version = self.layout.config(run), previous.version if previous else ABSENT

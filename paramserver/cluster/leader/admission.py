@@ -35,7 +35,7 @@ MAX_IMBALANCE = 2
 def schedule_runs(view: LeaderView) -> ClusterMap:
     """Return a cluster map in which the next queued run has started, if one can start.
 
-    If none can, the returned map has an updated queue and allocation of workers to runs.
+    If no run can start, the returned map has an updated queue and allocation of workers to runs.
 
     The result is ``view.map`` itself if nothing changes. Every active run must be in ``view.runs`` or
     in ``view.lost_runs``.
@@ -118,9 +118,9 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
     """Return the hosts of the shards that are outside the preferred placement group.
 
     The preferred group is the one with the most hosts, where hosts without a label form a group too. On
-    a tie, the group that already holds the most slices is preferred. That group is also preferred while
-    peers register again after an outage of the coordinator, because a host may then be missing only for
-    a moment.
+    a tie, the group that already holds the most slices is preferred. The group with the most slices is
+    also preferred while peers register again after an outage of the coordinator, because a host may
+    then be missing only for a moment.
     """
     shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
     groups = {peer.member.host: "" for peer in shards}

@@ -48,7 +48,8 @@ def allocate(demands: Mapping[str, Demand]) -> dict[str, tuple[str, ...]]:
     back as `Demand.held` changes nothing. A run gives up its newest workers first.
 
     Args:
-        demands: The runs by name. Among equal claims, an earlier run wins.
+        demands: The demand of each run, by name. If two runs have an equal claim to a worker, the run
+            that comes first gets the worker.
     """
     candidates = {run: set(demand.candidates) for run, demand in demands.items()}
     free = set[str]().union(*candidates.values())

@@ -1,9 +1,10 @@
 """Chooses the moves that spread a table evenly over shards, which are identified by index. No I/O.
 
-Every move takes slices from a shard that has at least two more than their receiver, and never so
-many that the two swap ranks. Primaries are balanced first, and backups only by moves that leave the
-primaries alone. So each move lowers (sum of squared primary counts, sum of squared replica counts)
-in lexicographic order, which rules out oscillation. No move reduces the hosts that a chain spans.
+Every move takes slices from a shard that has at least two more than their receiver, and never so many
+that the receiver ends up with more slices than the giver. Primaries are balanced first, and backups
+only by moves that leave the primaries alone. So each move lowers (sum of squared primary counts, sum of
+squared replica counts) in lexicographic order, which rules out oscillation. No move reduces the number
+of hosts that a chain spans.
 """
 
 from __future__ import annotations

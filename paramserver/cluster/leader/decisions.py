@@ -94,7 +94,10 @@ def add_table(
     creation: int = 0,
     exist_ok: bool = True,
 ) -> ClusterMap:
-    """Return the cluster map with a new client table; unchanged if an existing one is accepted.
+    """Return the cluster map with a new client table added.
+
+    The map is returned unchanged if the request is a retry, or if ``exist_ok`` accepts an existing
+    table.
 
     Args:
         view: The leader's view of the cluster.
@@ -105,7 +108,7 @@ def add_table(
         exist_ok: Accept an existing table with the same spec.
 
     Raises:
-        TableExists: A table with this name exists and is not acceptable.
+        TableExists: A table with this name exists and ``exist_ok`` is False or its spec differs.
         Rejected: The map would exceed ``max_bytes``.
         NotReady: The cluster has no available shard.
     """

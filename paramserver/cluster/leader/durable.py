@@ -60,7 +60,7 @@ def with_durable_table(view: LeaderView, created: ClusterMap, name: str, now: fl
     The map is returned unchanged if no shard has storage for checkpoints.
 
     Raises:
-        NotReady: The storage may hold a table of that name, or the shards have different ones.
+        NotReady: The storage may hold a table of that name, or the shards have different storages.
     """
     if name in view.map.tables or not storage_shards(view):
         return created
@@ -108,8 +108,8 @@ def tables_to_restore(
 ) -> tuple[dict[str, StoredTable], list[str]]:
     """Choose the stored tables that are ``lost`` or missing from the map.
 
-    If several stored tables have a name that the map does not know, none of them is chosen: the newest
-    could be a fresh table that hides the trained one.
+    If several stored tables have the same name, and the map has no table of that name, none of them is
+    chosen. The newest could be an untrained table that would hide the trained table.
 
     Returns:
         The tables to restore by name, and an error message for each ambiguous name.
@@ -141,15 +141,17 @@ def restore_tables(
     *,
     complete: bool,
 ) -> ClusterMap:
-    """Return the map with ``tables`` placed afresh, each as a new attempt in a new segment.
+    """Return a cluster map in which ``tables`` are placed on shards to be restored from storage.
 
-    The whole table goes back to its checkpoint, also the slices that survived: they would not match
-    the restored ones.
+    Each table gets a new attempt, and a new segment of its checkpoint log.
+
+    The whole table goes back to its checkpoint. This includes the slices that survived, because they
+    would not match the restored slices.
 
     Args:
         view: The leader's view of the cluster.
         before: The map from before the storage was listed.
-        tables: From `tables_to_restore`.
+        tables: The tables to restore by name, as returned by `tables_to_restore`.
         identity: The ID of the storage that was listed.
         complete: True if the storage holds no unreadable table.
 

@@ -19,9 +19,9 @@ from paramserver.cluster.map import Chain, ClusterMap, Member
 def repair_chains(view: LeaderView) -> ClusterMap:
     """Return the cluster map with failed replicas removed and joining replicas added where needed.
 
-    - An unresponsive replica is removed only if another replica of its chain responded to the
-      leader's last probe. Otherwise the others may be dead, and it may come back with the only
-      data.
+    - An unresponsive replica is removed only if another replica of its chain responded to the leader's
+      last probe. Otherwise the other replicas may be dead, and the unresponsive replica may come back
+      with the only remaining data.
     - A draining replica stays until the chain has as many other replicas as the cluster allows.
     - A chain that could span more hosts gains a joining replica, and later loses a colocated one.
     - A replica on one of its table's `avoided_shards` is replaced in the same way, one at a time.
@@ -216,8 +216,8 @@ def _last_resorts(
     """Return the shards that should join a chain only if no other shard can.
 
     These are the ``avoided`` shards, and the shards that have a broken link to one of ``members``. If
-    the latter kept their priority, the chain would retry them forever although an avoided shard is
-    reachable. The result is empty if no shard is avoided.
+    the shards with a broken link kept their priority, the chain would retry them forever although an
+    avoided shard is reachable. The result is empty if no shard is avoided.
     """
     if not avoided:
         return set()

@@ -1,8 +1,8 @@
 """The leader's rebalancing logic: starts moves of slices between live shards. No I/O.
 
 `paramserver.cluster.leader.balance` chooses each move, and
-`paramserver.cluster.leader.failover.finish_catch_up` advances it. The map holds all of its state, so
-the next leader continues it. See `docs/concepts/replication.md` for the protocol.
+`paramserver.cluster.leader.failover.finish_catch_up` advances it. The cluster map holds the whole state
+of a move, so a new leader continues the move. See `docs/concepts/replication.md` for the protocol.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """The leader's control loop: keeps the cluster map up to date, and starts and ends runs.
 
 Every write is fenced by a version check on the leader's election node in the same transaction, so a
-deposed leader cannot change anything. A dead leader is deposed by
-`paramserver.cluster.failure_detector`, any other when its session expires. The decision logic is in
-`paramserver.cluster.leader.decisions`.
+deposed leader cannot change anything. `paramserver.cluster.failure_detector` deposes a leader whose
+process has died. A leader that is merely unreachable is deposed when its session expires. The decision
+logic is in `paramserver.cluster.leader.decisions`.
 
 The coordinator may lose the map or roll it back, possibly before a watch has delivered it to the
-leader. So the leader compares the stored map with the last one that it read or wrote, and with
-those that the members report when they are probed, and restores the newest.
+leader. So the leader compares the stored map with the last map that it read or wrote, and with the maps
+that the members report when they are probed. It then stores the newest of these maps.
 """
 
 from __future__ import annotations
@@ -86,7 +86,8 @@ class Leader:
 
     Attributes:
         last_view: The view on which the latest decision was based; None unless this peer leads.
-        snapshot_rejects: The (peer, owner) pairs to which a snapshot could not be sent.
+        snapshot_rejects: The pairs of a peer and a table or run whose snapshot could not be sent to
+            that peer.
     """
 
     coordinator: Coordinator
@@ -329,7 +330,8 @@ class Leader:
     async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
         """Apply the function ``change`` to the cluster's state, and store the map that it returns.
 
-        The map is written only if it is newer than the stored map. The result is its revision.
+        The map is written only if it is newer than the stored map. This method returns the revision
+        number of the map that ``change`` returned.
         """
         if not self.leads:
             raise NotReady("this peer is not the cluster leader: retry the request")

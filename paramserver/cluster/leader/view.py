@@ -39,12 +39,14 @@ class LeaderView:
         stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
         map_lost: True if the coordinator's map is missing or older than the last known one.
         map_conflict: True if a member follows a different map with the revision of ``map``.
-        abandoned: Names of the `lost_runs` that their drivers did not resubmit in time.
+        abandoned: Names of the runs whose configuration the coordinator lost, and that their drivers
+            did not resubmit in time.
         finished: Names of the active runs whose scheduler reports that they have finished.
         quiesced: False while peers may still be registering again after a coordinator outage.
         removed: Peers confirmed dead, regardless of ``quiesced``.
         suspects: Peers removed moments ago, which will register again if they are alive.
-        awaited: Missing peers that are still within their run's recovery timeout.
+        awaited: Missing peers that a run is still waiting for, because its recovery timeout has not
+            passed.
         unreachable: Peers that the leader's failure detector cannot reach.
         unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
             yet.

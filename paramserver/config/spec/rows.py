@@ -65,7 +65,8 @@ class SparseOptimizer(FrozenModel):
         beta2: Adam's decay rate for the second moment.
         epsilon: Added to the denominator of AdaGrad and Adam.
         initial_accumulator: The sum of squared gradients that a row starts with in AdaGrad and FTRL.
-        weight_decay: This multiple of a row is added to its gradient, whenever it has one.
+        weight_decay: Whenever a row has a gradient, the row's weights times this factor are added to
+            that gradient.
         l1: FTRL's L1 penalty.
         l2: FTRL's L2 penalty.
         beta: Added to the root of FTRL's sum of squared gradients.
@@ -122,14 +123,15 @@ class RowsSpec(FrozenModel):
     Attributes:
         dim: The number of float32 weights in a row.
         optimizer: Applied to the rows that have a gradient.
-        init_scale: A new row is uniform between minus and plus this value; 0 gives zeros.
-        seed: With the id, it determines a row's initial value.
-        admit_after: An id gets a row in the update that contains it for this many times. An update is a
-            push, or in BSP a step. Until then the id reads as zeros, and its gradients are dropped.
-        max_candidates: The most ids whose sightings are counted. Beyond that, a slice forgets the
-            half of its candidates that it has not seen for the longest time.
+        init_scale: A new row's weights are drawn uniformly from ``[-init_scale, init_scale]``.
+        seed: Together with a row's id, the seed determines a row's initial value.
+        admit_after: An id gets a row once this many updates have contained it. An update is a push, or
+            in BSP a step. Until then the id reads as zeros, and its gradients are dropped.
+        max_candidates: The maximum number of ids without a row that are counted toward ``admit_after``.
+            Beyond that, a slice forgets the half of its candidates that it has not seen for the longest
+            time.
         expire_after: A row is deleted once this many updates have not contained its id; None means
-            never. The id then starts over.
+            never. If the id appears again, it is treated as a new id.
     """
 
     dim: Annotated[int, Field(gt=0, le=MAX_DIM)]

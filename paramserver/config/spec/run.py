@@ -130,9 +130,9 @@ class DilocoSpec(FrozenModel):
 
     Attributes:
         fragments: The number of parts of the model that synchronize in turn; at most one per slice.
-        overlap: True to train on while a fragment synchronizes.
-        quorum: The fraction of the workers whose pushes let a round close.
-        grace: Seconds for which a round then waits for the others.
+        overlap: True to continue training while a fragment synchronizes.
+        quorum: The fraction of the workers that must have pushed before a round can close.
+        grace: Seconds for which a round that has its quorum waits for the remaining workers.
     """
 
     fragments: Annotated[int, Field(gt=0, le=4096)] = 4

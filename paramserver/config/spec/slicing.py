@@ -29,9 +29,10 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
 
     Args:
         size: The number of elements.
-        min_slice_bytes: The minimum size of all slices but the last. If None, a table gets 2
-            slices from 1 MB, 4 from 4 MB, 8 from 16 MB and 16 from 64 MB. A step costs a worker
-            about ``slices * overhead + bytes / slices``, which is least at the square root.
+        min_slice_bytes: The minimum size of all slices but the last. If None, a table gets 2 slices
+            from 1 MB, 4 from 4 MB, 8 from 16 MB and 16 from 64 MB. A step costs a worker about
+            ``slices * overhead + bytes / slices``, so the best number of slices grows with the square
+            root of the table's size.
 
     Returns:
         The boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``.

@@ -8,7 +8,7 @@ from paramserver.base import Span
 
 
 class Window(NamedTuple):
-    """Consecutive steps with the same minibatch size, number of microbatches and rate setting.
+    """Consecutive steps of a BSP run that share a batch size, microbatch count and rate override.
 
     Attributes:
         step: The first step.

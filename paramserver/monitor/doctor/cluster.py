@@ -40,9 +40,9 @@ LARGE_MESSAGE_BYTES = 32 << 10
 class _Result(NamedTuple):
     """The result of testing the connections to and from one member.
 
-    ``error`` says why this machine cannot reach the member. Otherwise ``back`` describes the member's
-    attempt to connect back, or ``refusal`` says why it made none. ``loses_large`` is True if a large
-    message was lost, although a small one arrived after it.
+    ``error`` says why this machine cannot reach the member. If the member is reachable, ``back``
+    describes its attempt to connect back to this machine, or ``refusal`` says why it made no attempt.
+    ``loses_large`` is True if a large message was lost, although a small one arrived after it.
     """
 
     member: MemberInfo

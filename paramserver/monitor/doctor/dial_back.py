@@ -1,9 +1,9 @@
 """Connects back to a client, so that ``paramserver doctor --join`` can test the other direction.
 
-A peer must not become a port scanner for its clients. It therefore dials only the IP address that
-the request came from, one request at a time, and sends nothing but the handshake. Unless the
-requester itself accepts, the reply and its delay are the same for an open, a closed and a filtered
-port; that matters where the source is a gateway or a tunnel.
+A peer must not become a port scanner for its clients. It therefore dials only the IP address that the
+request came from, one request at a time, and sends nothing but the handshake. Unless the requester
+itself accepts, the reply and its delay are the same for an open, a closed and a filtered port. This
+matters if the request came through a gateway or a tunnel, whose other ports could otherwise be scanned.
 """
 
 from __future__ import annotations

@@ -36,8 +36,9 @@ class DialBackReply:
     Attributes:
         address: The address that the peer dialed.
         connected: True if the requester itself accepted the connection.
-        resolves: What the request's ``host`` resolves to on the peer: the "same" IP address as in
-            ``address``, only "other" ones, or "nothing".
+        resolves: How the peer resolves the request's ``host``. It is "same" if the name resolves to the
+            IP address in ``address``, "other" if it resolves only to other addresses, and "nothing" if
+            it does not resolve.
     """
 
     address: str

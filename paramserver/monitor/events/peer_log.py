@@ -135,7 +135,7 @@ class AttemptLog:
     def update(
         self, attempt: tuple[str, int] | None, document: Mapping[str, object] | None
     ) -> None:
-        """Write the lines that are due.
+        """Log what has happened in the run since the last call.
 
         Args:
             attempt: Name and attempt number of the run in the cluster map, or None.

@@ -43,7 +43,7 @@ class HealthReport(BaseModel):
     Attributes:
         problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
-        rows: What each shard with sparse tables holds, by name.
+        rows: The memory use and row counts of each shard that has sparse tables, by the shard's name.
     """
 
     problems: list[Problem] = Field(default_factory=list, max_length=256)
@@ -60,7 +60,8 @@ class Evidence:
         leader: The leader's name.
         reports: The latest report of the leader and of each member that responds to it, by name.
         unresponsive: The members that do not respond to the leader's probes.
-        snapshot_rejects: The (peer, owner) pairs to which a snapshot could not be sent.
+        snapshot_rejects: The pairs of a peer and a table or run whose snapshot could not be sent to
+            that peer.
     """
 
     view: LeaderView

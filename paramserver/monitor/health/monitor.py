@@ -2,8 +2,9 @@
 
 Each peer reports what only it knows in its replies to the leader's probes. The leader assesses the
 cluster (see `paramserver.monitor.health.assessment`) and writes the result to the coordinator when it
-changes. It also holds the sizes of sparse tables, which change all the time, and so are written less
-often. Every peer watches that document, so even one that nobody can connect to learns of its problem.
+changes. That document also has the sizes of sparse tables. These change all the time, so a change in
+them alone is written less often. Every peer watches that document, so even a peer that nobody can
+connect to learns of its problem.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class HealthMonitor:
 
     Attributes:
         handlers: The request handlers by message type.
-        sources: Each returns the current problems of another of this peer's components.
+        sources: Functions that each return the current problems of one component of this peer.
         own: This peer's report to the leader, refreshed every `POLL_INTERVAL` seconds.
     """
 

@@ -28,8 +28,10 @@ class SparseTableDocument(TypedDict):
         rows: The number of rows, including expired ones that are not freed yet. Like ``bytes`` and
             ``skew``, it is None unless all slices are reported.
         bytes: The memory of one replica.
-        skew: The rows of the largest shard over the mean; 1 is even. None without rows.
-        shards: The part of each shard that has reported, by name.
+        skew: The largest number of rows on any shard, divided by the mean. A value of 1 means an even
+            spread. It is None if the table has no rows.
+        shards: Each shard's part of the table, by the shard's name. Shards that have not reported are
+            left out.
     """
 
     dim: int

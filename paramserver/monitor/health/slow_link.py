@@ -1,12 +1,13 @@
 """Finds the one host whose link holds training back, from the peers' transfer times. No I/O.
 
-A late reply alone does not show whose link is slow. A primary replies late if its backup is behind
-a slow link, and every shard replies late to a worker that is behind one. So each pair of hosts is
+A late reply alone does not show whose link is slow. A primary replies late if its backup is behind a
+slow link, and every shard replies late to a worker that is behind a slow link. So each pair of hosts is
 judged by its fastest kind of transfer, and a host is blamed only if all of its pairs are slow.
 
-For example, shards A and B share a LAN, and shard C is on Wi-Fi. Pushes to A are slow, because A
-waits for its backup on C. But A replicates to B quickly, so neither of them has a slow link. Only C
-has no fast pair, and its neighbor A has shown that the fault is not at its own end.
+For example, shards A and B share a LAN, and shard C is on Wi-Fi. Pushes to A are slow, because A waits
+for its backup on C. But A replicates to B quickly, so neither A nor B has a slow link. Every transfer
+to or from C is slow, including those between C and A, whose own link is known to be fast. C is
+therefore reported as the slow host.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Predicts a run's throughput on equal machines, and names its bottleneck.
 
-Each mode repeats an `Exchange`. Its duration is the largest of a few bounds: the chain of things that
-wait for each other, and the load of the busiest link, shard or scheduler. `docs/concepts/scaling.md`
-explains them.
+Each mode repeats an `Exchange`. An exchange takes as long as the largest of several lower bounds. These
+are the duration of its critical path, and the times for which it occupies the busiest link, the busiest
+shard and the scheduler. `docs/concepts/scaling.md` explains them.
 """
 
 from __future__ import annotations
@@ -86,12 +86,14 @@ class Prediction:
     """The expected speed of a run.
 
     Attributes:
-        examples_per_second: In the steady state, between validations.
+        examples_per_second: The throughput in the steady state, between validations.
         compute_share: The fraction of their time for which the workers compute.
-        bytes_per_step: Between all machines, per minibatch of the run's batch size.
+        bytes_per_step: The total traffic between all machines for each minibatch of the run's batch
+            size.
         bottleneck: What takes the most time.
-        seconds: Of all epochs, with the transfers at the start and around each validation. Starting
-            the peers, loading the data and computing the validation are not included.
+        seconds: The duration of all epochs, including the transfers at the start and around each
+            validation. Starting the peers, loading the data and computing the validation are not
+            included.
     """
 
     examples_per_second: float

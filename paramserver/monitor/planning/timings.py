@@ -43,12 +43,13 @@ class Timings:
     """The seconds that one machine needs for each part of a step.
 
     Attributes:
-        gradients: (examples, seconds) of a gradient, for ascending numbers of examples.
-        local_overhead: What a step of a worker's own optimizer takes beyond its gradient; negative
-            if it saves more, by leaving the weights on the device.
-        update: A shard's update of the whole table, with the recipe's optimizer.
-        add: Adding one array of the table's size to another.
-        codecs: By the name of the codec.
+        gradients: Pairs of a number of examples and the time to compute their gradient, in ascending
+            order of the number.
+        local_overhead: The time that a local optimizer step takes in addition to its gradient. It is
+            negative if keeping the weights on the device saves more time than the optimizer takes.
+        update: The time for a shard to update the whole table with the recipe's optimizer.
+        add: The time to add one array of the table's size to another.
+        codecs: The timings of each compression codec, by the codec's name.
         contention: The fraction of the peer's other work that delays its computation: 1 on a
             single core, and 0 on a GPU.
     """

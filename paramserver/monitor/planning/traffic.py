@@ -57,10 +57,10 @@ class Exchange:
 
     Attributes:
         cluster: The machines.
-        workers: The workers that take part.
-        slices: The table's slices.
-        microbatches: The results that the workers report.
-        pushes: The arrays that all workers push together.
+        workers: The number of workers that take part.
+        slices: The number of slices in the table.
+        microbatches: The number of microbatch results that the workers report.
+        pushes: The total number of arrays that the workers push.
         pushed: The bytes of one such array.
         pulled: The bytes of one pull.
         replicated: The bytes that each replica sends to the next.
@@ -141,8 +141,8 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
 
     Args:
         exchange: What is sent.
-        seconds: How long it takes, including the computation.
-        round_trip: The network's, in seconds.
+        seconds: How long the exchange takes, including the computation.
+        round_trip: The network's round-trip time in seconds.
     """
     workers, primaries, slices = exchange.workers, exchange.primaries, exchange.slices
     backups, peers = exchange.replicas - 1, exchange.cluster.machines + 1

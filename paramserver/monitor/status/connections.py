@@ -52,7 +52,8 @@ HEADERS = {
 class HttpServer(web.Server):
     """The protocol factory of a server with at most ``limit`` connections.
 
-    A new connection is always accepted: the longest-idle one, or else the oldest, makes room for it.
+    A new connection is always accepted. To make room, the server closes the connection that has been
+    idle longest, or the oldest connection if none is idle.
 
     Args:
         respond: Returns the response to a request. It is cancelled if the client disconnects.

@@ -36,7 +36,7 @@ class HealthDocument(TypedDict):
 
     Attributes:
         state: "ok" or "degraded"; "not ready" while the peer starts.
-        problems: The most serious first.
+        problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
     """
 
@@ -55,7 +55,9 @@ class PeerSlices(TypedDict):
 
 
 class TableDocument(TypedDict):
-    """A table. The keys from ``local_slices`` on describe the slices of the peer that reports.
+    """The status of one table.
+
+    ``local_slices`` and the keys after it describe only the slices of the peer that reports.
 
     Attributes:
         size: The number of dense values; 0 in a sparse table.
@@ -68,8 +70,8 @@ class TableDocument(TypedDict):
             acknowledged pushes, or since the table's creation. Otherwise None.
         peers: The peers that store the slices.
         local_slices: The number of slices of which this peer is the primary.
-        step: Their BSP step.
-        applied: The updates that were applied to them.
+        step: The BSP step of those slices.
+        applied: The number of updates that were applied to those slices.
         duplicate: The updates that were acknowledged again without being applied.
         rejected: The updates that were rejected.
         staleness: The "mean" and "max" number of updates between a pull and the next push.
@@ -109,10 +111,10 @@ class ListedRun(TypedDict):
         task: Its kind of task.
         scheduler: The name of the peer that serves it, whose status document has its progress.
         workers: The names of the workers that are allotted to it.
-        waits_for: Set while other runs have all the workers that could compute for it, or
-            while it is paused for lack of a driver.
-        state: Its progress; only ``paramserver status`` asks the scheduler for it.
-        error: Why the scheduler did not tell the ``state``.
+        waits_for: What the run is waiting for. It is set while other runs occupy all workers that this
+            run could use, and while this run is paused because it has no driver.
+        state: The run's progress. Only ``paramserver status`` asks the scheduler for it.
+        error: Why ``state`` could not be fetched from the scheduler.
     """
 
     name: str
@@ -190,7 +192,8 @@ class Status(TypedDict, total=False):
         runs: The active runs, the oldest first.
         queue: The runs that wait to start, in order.
         peer: The peer that reports.
-        coordinator: Its session; missing until it has connected.
+        coordinator: That peer's session with the coordinator. It is missing until the peer has
+            connected.
         run: A run that this peer drives or serves, or else the first by name; None without a run. On
             the scheduler's peer and on the driver it is a `RunDocument`. Other peers have only "run"
             (the name) and "at" (the scheduler's peer). The driver adds "output", the run directory,

@@ -44,7 +44,7 @@ class MetricSpec(Generic[T]):
     """A metric, and how to read it from one part of the status document.
 
     Attributes:
-        name: The name after the prefix ``paramserver_``. A counter's ends with ``_total``.
+        name: The name after the prefix ``paramserver_``. A counter's name ends with ``_total``.
         help: The description.
         read: The key of the value, or a function that computes it. A missing value is omitted. With
             ``labels``, the value is a mapping from the labels' values to numbers.

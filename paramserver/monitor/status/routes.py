@@ -45,7 +45,8 @@ class StatusRoutes:
         status: Returns the status document.
         ready: Returns the readiness state and its reason.
         names: Host names accepted in the Host header, in addition to IP addresses and localhost.
-        token: If not None, all paths but the probes and the page's static files require it.
+        token: If not None, every request must present this token, except for the health probes and the
+            page's static files.
     """
 
     status: Callable[[], Status]

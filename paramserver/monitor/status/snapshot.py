@@ -45,8 +45,8 @@ class StatusBuilder:
     Args:
         peer: The peer.
         role: Its worker role, which names the device; None if it is not a worker.
-        traffic: What it has sent to others.
-        replication: Its share in the replication of slices; None if it is not a shard.
+        traffic: Counts the frames and bytes that the peer has sent to other processes.
+        replication: The peer's replication counters; None if it is not a shard.
 
     Attributes:
         coordinator: Set once the peer is connected to the coordinator.

@@ -15,8 +15,9 @@ class Points(NamedTuple):
     Attributes:
         step: Updates applied since the start of the run, over all attempts.
         time: Unix seconds.
-        values: By the name of the curve.
-        rewinds: The run went back to a checkpoint, so earlier points from this step on are obsolete.
+        values: The value of each curve, by the curve's name.
+        rewinds: True if the run went back to a checkpoint, so earlier points from this step on are
+            obsolete.
     """
 
     step: int

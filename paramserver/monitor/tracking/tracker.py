@@ -28,7 +28,7 @@ class Writer(Protocol):
     All methods are called on one background thread, and may block or raise.
 
     Attributes:
-        name: What messages call it.
+        name: The destination's name in messages to the user.
     """
 
     name: str
@@ -46,9 +46,9 @@ class Tracker:
     If the writer fails or falls behind, points are dropped, and the user is warned once.
 
     Args:
-        writer: It is not used before the first event.
-        warn: Called with the warning, on the thread of the events or of `close`.
-        limit: The most `Points` that may wait.
+        writer: The destination of the curves. It is not called before the first event.
+        warn: Called with the warning, on the thread that delivers the events or that calls `close`.
+        limit: The maximum number of `Points` that may be queued for the writer.
     """
 
     def __init__(

@@ -24,8 +24,8 @@ class BootstrapInfo:
     Attributes:
         secret: The cluster's secret, in hex.
         join: The driver's ``host:port``.
-        remote: True on a cluster manager. The peer then listens on the interface that reaches the
-            driver, and exits when the driver is gone.
+        remote: True if a cluster manager started the peer. The peer then listens on the interface that
+            reaches the driver, and exits when the driver is gone.
         version: The driver's version of this package.
     """
 
@@ -44,7 +44,7 @@ class BootstrapInfo:
 
         Raises:
             VersionMismatch: The driver has another version.
-            NotReady: The line is something else.
+            NotReady: The line is not an encoded `BootstrapInfo`.
         """
         try:
             values = json.loads(line)

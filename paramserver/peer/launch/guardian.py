@@ -19,10 +19,11 @@ _SCRIPT = 'trap "" HUP INT TERM; echo; read -r line; exec "$@" >/dev/null'
 class Guardian:
     """Runs a command once: when `clean_up` is called, or when this process exits in any way.
 
-    Until then it is a shell that waits on a pipe. Create it before the resources that it removes.
+    The guardian is a shell process that waits on a pipe until then. Create the guardian before the
+    resources that its command removes.
 
     Args:
-        command: The cleanup. It ignores SIGHUP, SIGINT and SIGTERM, so it must end by itself.
+        command: The cleanup command. It ignores SIGHUP, SIGINT and SIGTERM, so it must end by itself.
         environment: The command's environment; defaults to that of this process.
 
     Attributes:

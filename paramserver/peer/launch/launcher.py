@@ -88,13 +88,14 @@ class PeerStatus:
     """What a cluster manager knows about one peer.
 
     Attributes:
-        state: "pending" until its process exists, also while the cluster manager restarts it by itself.
-            "exited" means that only `Launcher.start` brings it back.
+        state: The peer's state. It is "pending" until the peer's process exists, and while the cluster
+            manager is restarting the peer. A peer that has "exited" runs again only if `Launcher.start`
+            is called for it.
         detail: Why it is pending ("Resources"), or why it ended without an exit code ("its node
             died"); may be empty.
         exit_code: The exit code, or minus the signal's number; None if there is none.
         host: The machine that runs or ran it, if known.
-        blocked: True if it stays pending until the user acts; ``detail`` says how.
+        blocked: True if it stays pending until the user acts; ``detail`` says what the user must do.
     """
 
     state: Literal["pending", "running", "exited"]
@@ -136,7 +137,7 @@ class Launcher(Protocol):
     def connect(self) -> str:
         """Connect to the cluster manager, and check that it can ever run ``min_peers`` peers at once.
 
-        Called first, before the data is loaded. Reserves nothing on a shared cluster.
+        This method is called first, before the data is loaded. It reserves nothing on a shared cluster.
 
         Returns:
             This machine's IP address or host name as the peers see it; the driver listens there.
@@ -149,7 +150,8 @@ class Launcher(Protocol):
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
         """Request peers, on different hosts where possible, without waiting for them.
 
-        Called with all peers first, and later with those that exited.
+        The first call names all peers. Later calls name the peers that have exited and must be
+        restarted.
 
         Raises:
             ParamserverError: The cluster manager refused.

@@ -47,7 +47,7 @@ class Supervisor:
     Args:
         launcher: Starts the peers; already connected.
         job: The launcher's job.
-        workers: The names of the peers of which the run needs at least one.
+        workers: The names of the peers that are workers. The run needs at least one of them.
         bootstrap: What the peers need to join.
         report: Called with each message for the user.
         recovery_timeout: Seconds for which a new leader waits for missing replicas before it
@@ -60,8 +60,9 @@ class Supervisor:
         gone: The peers that will not be restarted, each with the error that ended it.
         replaced: The total number of restarts.
         run_started: Set this when the run has started. Until then, a peer's error fails the run.
-        needed: The workers and the shards without which the run cannot start or go on. While fewer
-            are running, the wait for the queue lasts up to ``launch.queue_timeout``.
+        needed: The numbers of workers and of shards that the run needs in order to start or continue.
+            While fewer are running, the run waits up to ``launch.queue_timeout`` for the cluster
+            manager to start more.
         waits_for: Describes the queue while too few peers run; otherwise None.
     """
 

@@ -51,7 +51,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     Args:
         limits: Maximum sizes of outgoing frames.
-        checksum: Whether to checksum bodies; if None, only between different hosts. Never in TLS.
+        checksum: Whether to checksum bodies; if None, only between different hosts. Bodies are never
+            checksummed over TLS.
         traffic: Counts the frames that are sent.
 
     Attributes:

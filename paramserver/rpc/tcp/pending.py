@@ -38,8 +38,8 @@ class PendingRequest:
 
     Attributes:
         deadline: When the request fails unless it makes progress.
-        reply_by: When the server should have queued the reply: ``deadline`` without the extensions
-            for downloads.
+        reply_by: When the server should have queued the reply. This is ``deadline`` without the time
+            that was added while replies were being downloaded.
     """
 
     future: asyncio.Future[Any]

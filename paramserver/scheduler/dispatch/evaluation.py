@@ -95,7 +95,8 @@ class Evaluations:
         started_at: Start time of the current pass.
         pending_best: ID of the pass whose weights are the best so far, until the driver saves them.
         pending_since: Time at which `pending_best` was set, or the driver last reported progress.
-        incoming_stats: Assignment number and evaluation statistics for the report that follows.
+        incoming_stats: The assignment number and the evaluation statistics that arrived in the body of
+            the report that is handled next.
     """
 
     passes: int = 0

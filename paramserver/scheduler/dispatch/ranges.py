@@ -7,9 +7,9 @@ example is counted exactly once.
 A disabled worker needs no fencing: its assignment ends with its next report of a push, and it pushes
 again only after the reply to that report.
 
-A worker computes one minibatch ahead of its pushes. To do so across the end of an assignment, it
-reserves the next one. In DiLoCo it reserves many, because it reports examples only a round after
-training them.
+A worker computes one minibatch ahead of its pushes. To keep doing so at the end of an assignment, it
+reserves its next assignment. In DiLoCo it reserves many assignments, because it reports examples only a
+round after training them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class Epoch:
     """An SSP or ASP epoch in progress.
 
     Attributes:
-        assigned: Positions below this one have been assigned at least once.
+        assigned: All examples before this position in the epoch's order have been assigned at least
+            once.
         sums: Metrics of the examples that are done.
     """
 
@@ -92,7 +93,8 @@ class RangeAssigner:
 
     Attributes:
         spec: The run's spec.
-        bound: Steps of the workers that hold a training assignment.
+        bound: The staleness bound, which tracks the step of each worker that holds a training
+            assignment.
         granted: Number of assignments granted so far, for training and evaluation.
         queue: Examples that remain to be assigned.
         withheld: Assignments of evicted workers that are not fenced off yet, each with the number of
@@ -189,7 +191,8 @@ class RangeAssigner:
         assignments are then returned again, and nothing new is reserved.
 
         Returns:
-            The assignments that are new to the worker, and whether it can get no more for now.
+            The assignments that are new to the worker, and a flag that is True if no further assignment
+            is available for now.
         """
         held = worker.training  # even the first is new if the worker has reported all that it knows
         new = [x for x in held if x.number > progress.known]
@@ -216,10 +219,10 @@ class RangeAssigner:
         """Return how many of the DiLoCo workers that hold assignments a round should not wait for.
 
         A worker is stalled if a synchronization has both begun and closed since the worker last began a
-        push. That round has waited a whole grace period in vain, and every later one would do so again
-        until the worker is evicted, which takes long if it still sends heartbeats. The worker's next
-        push ends the stall, even if that push is late. Otherwise, a worker that has fallen behind could
-        never catch up with rounds that do not wait for it.
+        push. The round of that synchronization has waited a whole grace period in vain, and every later
+        round would do so again until the worker is evicted, which takes long if it still sends
+        heartbeats. The worker's next push ends the stall, even if that push is late. Otherwise, a
+        worker that has fallen behind could never catch up with rounds that do not wait for it.
 
         For example, a worker pushes for synchronization 7 and freezes. Round 8 closes after the grace
         period, and rounds 9 to 20 close as soon as the others have pushed. The worker wakes up and

@@ -92,7 +92,7 @@ class BspSteps:
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
         rates: The learning rates that workers have reported for open steps, by step.
-        hinted: Whether the journal has suggested more microbatches.
+        hinted: Whether the advice to use more microbatches has been written to the journal.
         learning_rate: The operator's learning rate for new windows, or None.
     """
 
@@ -130,7 +130,7 @@ class BspSteps:
     # Assigning
 
     def extend(self, stride: int, workers: Workers, now: float, pace: Worker | None = None) -> bool:
-        """Assign more steps if few are left; return True if any were assigned.
+        """Assign more steps if few assigned steps remain; return True if any were assigned.
 
         Windows end where the workers must wait for the scheduler: at a validation, after the last
         epoch or step, and after every step of a solver.
@@ -261,7 +261,7 @@ class BspSteps:
         Only the windows of steps that no other worker has reached yet are redistributed.
 
         Returns:
-            True if it got any microbatches.
+            True if the worker got any microbatches.
         """
         candidates = self._candidates(workers)
         others = [other for other in candidates if other is not worker]

@@ -13,7 +13,8 @@ def set_batch_size(run: Run, size: int, now: float) -> None:
 
     Raises:
         NotReady: The run is not training the whole model now.
-        Rejected: The size is out of range, or the run uses a solver or its workers' own settings.
+        Rejected: The size is out of range, or the run uses a solver or lets its workers choose this
+            setting.
     """
     _require_optimizer(run, "batch size")
     low, high = run.step.microbatches, run.spec.examples
@@ -31,7 +32,7 @@ def set_learning_rate(run: Run, rate: float, now: float) -> None:
 
     Raises:
         NotReady: The run is not training the whole model now.
-        Rejected: The run uses a solver or its workers' own settings.
+        Rejected: The run uses a solver, or its workers choose the learning rate.
     """
     _require_optimizer(run, "learning rate")
     if rate != run.step.learning_rate:
@@ -45,7 +46,7 @@ def disable_worker(run: Run, name: str, now: float) -> None:
 
     Raises:
         NotReady: The run is not training.
-        Rejected: The run has never had this worker, or has no other enabled one.
+        Rejected: The run has never had this worker, or has no other enabled worker.
     """
     workers = run.workers
     _require_worker(run, name)

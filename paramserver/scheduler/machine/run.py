@@ -56,7 +56,7 @@ class Run:
         ranges: Training progress in SSP and ASP.
         evaluations: Validation and test passes.
         early_stopping: Validation history and stopping criteria.
-        checkpoints: Latest requested and latest written checkpoint.
+        checkpoints: The latest checkpoint that was requested, and the latest that was written.
         idle: Workers that wait for a task, in request order.
         instructions: Output of the event being handled; not serialized.
         phase: Current phase.
@@ -71,7 +71,7 @@ class Run:
         solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
-        snapshot: The `progress` saved for the last checkpoint request in BSP.
+        snapshot: In BSP, the result of `progress` that was saved for the last checkpoint request.
     """
 
     spec: Spec
@@ -229,9 +229,9 @@ class Run:
     def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
         """Continue the run after the driver's solver, such as L-BFGS, has set the weights for `step`.
 
-        `last` ends training. A run that is asked to stop continues until the driver has restored the
-        best weights and passes `last`. If there is a validation set, the weights are validated whenever
-        the solver moves on to the next minibatch.
+        If `last` is True, training ends. A run that is asked to stop continues until the driver has
+        restored the best weights and sets `last`. If there is a validation set, the weights are
+        validated whenever the solver moves on to the next minibatch.
         """
         if self.phase is not Phase.SOLVE or step != self.step.number:
             return

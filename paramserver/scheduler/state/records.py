@@ -148,7 +148,7 @@ class Assignment:
         number: Unique assignment number.
         epoch: The epoch of a training assignment, or the pass ID of an evaluation assignment.
         span: The assigned positions.
-        position: Positions below this one have been reported.
+        position: The worker has reported all examples of `span` before this position.
         evaluate: Whether this is an evaluation assignment.
     """
 
@@ -185,13 +185,14 @@ class Worker:
         reserved: The training assignments that follow `assignment`: at most one, except in DiLoCo.
         trained: In DiLoCo, see `SyncProgress`.
         pushed: In DiLoCo, see `SyncProgress`; None until its first report.
-        excused: In DiLoCo, the newest synchronization that may close without making it stalled.
+        excused: In DiLoCo, the number of the newest synchronization that may close without this
+            worker's push, and without the worker counting as stalled.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
         push_seconds: Time per push in its last SSP or ASP task.
         speed: Its speed in BSP; None until it is measured.
-        plan: Revision of its part of the open BSP steps.
+        plan: The revision of its `StepPlan`, which lists its microbatches in the open BSP steps.
         plan_done: The revision that it last reported to be following or to have completed.
         stepped_at: Time at which it last advanced to another BSP step, or got work after idling.
         calibrate_at: Earliest time at which it is measured again if it has no BSP work.

@@ -83,10 +83,12 @@ class Totals:
         training: Training curve of the current pretraining stage or of the whole model.
         validation: Validation curve.
         staleness: Distribution of staleness in steps.
-        versions: Sum of staleness in updates, and the number of slices that the sum covers.
+        versions: The total staleness of all pushes, measured in updates, and the number of slices that
+            the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
         longest_pause: Longest interval between two updates, in seconds.
-        reported_rate: If workers choose the rate, that of the first parameter group in the last step.
+        reported_rate: If the workers choose the learning rate, the rate of the first parameter group in
+            the last step.
     """
 
     steps: Count = 0
@@ -118,7 +120,8 @@ class Statistics(Totals):
         started: Start time of training, shifted so that `seconds` counts training time only.
         ended: End time of training.
         fixed_rate: The operator's learning rate, once it applies to the next update.
-        stride: Examples per BSP step, as of the last closed one; None before it.
+        stride: The number of examples per step in the last closed BSP step; None until a step has
+            closed.
     """
 
     spec: Spec = field(repr=False)

@@ -168,7 +168,7 @@ class ErrorFeedback:
 
     @contextmanager
     def withholding(self, ranges: Iterable[tuple[int, int]]) -> Iterator[None]:
-        """Keep the residual of the element ``ranges`` out of the gradients encoded in this context.
+        """Within this context, encode gradients without adding the residual of the element ``ranges``.
 
         The residual is the compression error that `encode` normally adds to the next gradient. The
         shards may skip the update of these elements, so a residual that was sent for them could be

@@ -28,7 +28,7 @@ class Change:
         out: The buffer for the new weights.
         addend: A second gradient, which the optimizer's kernel adds to ``gradient``. ``norm`` is a
             bound for each of the two and for their sum.
-        clip: A further multiplier for the gradient of the trainable weights.
+        clip: The gradient clipping factor, which multiplies only the gradient of the trainable weights.
         learning_rate: If given, it replaces the scheduled rate.
         groups: Parameter groups that, if given, replace all hyperparameters. Their ranges are
             relative to the start of the slice.

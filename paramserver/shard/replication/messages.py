@@ -128,8 +128,9 @@ class RoundUpdate(NamedTuple):
     Attributes:
         step: The coefficients.
         pushes: The number of pushes in the round.
-        encoded: The examples of each push, if the payload is the encoded pushes in the order in which
-            they were added. Empty if the payload is their weighted sum.
+        encoded: The number of examples in each push, if the payload consists of the compressed pushes
+            in the order in which they were added. It is empty if the payload is the weighted sum of the
+            pushes.
         checksum: The hash of the primary's result.
     """
 

@@ -236,7 +236,7 @@ class ReplicatedTable:
         return local
 
     def stage(self, message: StageRows, body: memoryview) -> None:
-        """Store a piece of rows that the predecessor sends before the batch that it belongs to.
+        """Store a block of rows that the predecessor sends before the batch that it belongs to.
 
         The first piece of a new transfer discards the pieces of the previous transfer.
 
@@ -322,10 +322,10 @@ class ReplicatedTable:
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
 
-        This is also where a deposed primary is fenced. A primary acknowledges a push only after all
-        its backups have acknowledged the batch, and a replica rejects every batch of an older chain
-        version. So two primaries of a slice can never both commit changes, which would lose the
-        changes of one.
+        This is also where a deposed primary is fenced. A primary acknowledges a push only after all its
+        backups have acknowledged the batch, and a replica rejects every batch of an older chain
+        version. So two primaries of a slice can never both commit changes, which would lose the changes
+        of one of them.
 
         For example, the chain (A, B) has version 4. A freezes, and the leader makes B the primary
         under version 5. When A wakes up, it applies a push and sends B a batch of version 4, which B

@@ -98,7 +98,7 @@ class IncomingRows:
     """Collects the rows of one replication batch as their pieces arrive, and then applies them.
 
     Attributes:
-        transfer: The sender's chain version and ID for the pieces that it sends ahead.
+        transfer: The sender's chain version, and the ID under which it sends pieces before the batch.
         pieces: The number of pieces received.
     """
 

@@ -126,7 +126,7 @@ class LoggedUpdate(NamedTuple):
     Attributes:
         before: The undo log.
         after: The redo log; None if the update came with a snapshot.
-        nbytes: The size of both.
+        nbytes: The total size of both logs in bytes.
     """
 
     before: Sequence[RowBlock]
@@ -145,8 +145,9 @@ class RowPartition:
         tables: The sparse tables, in the order of `TableSpec.sparse_tables`.
         stores: The records, in the order of `store_widths`.
         n: The number of updates applied.
-        log: The latest updates, oldest first; the last one brought the count to ``n``.
-        tentative: True while it is a snapshot that is arriving, or belongs to a joining replica.
+        log: The logs of the latest updates, oldest first. The last entry is update number ``n``.
+        tentative: True while the partition is still being received as a snapshot, or belongs to a
+            joining replica.
     """
 
     def __init__(self, spec: TableSpec, memory: RowMemory) -> None:
@@ -214,7 +215,7 @@ class RowPartition:
 
         Args:
             after: The new records, one block per store.
-            found: For each store, the slots of those keys and their current records.
+            found: For each store, the slots and the current records of the keys in ``after``.
         """
         before = []
         for store, block, (slots, records) in zip(self.stores, after, found, strict=True):

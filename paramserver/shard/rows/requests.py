@@ -30,7 +30,7 @@ def parse_push(
         table: The table.
         slices: The request's slices.
         counts: For each gradient in the push, its number of rows in each sparse table.
-        body: What follows the dense parts.
+        body: The part of the request's body that follows the dense gradients.
 
     Raises:
         BadMessage, Rejected: The body or ``counts`` do not match the table and the slices.
@@ -50,7 +50,7 @@ def parse_push(
 def parse_pull(
     table: ShardTable, message: PullRows, slices: Sequence[Slice], body: memoryview
 ) -> list[Rows]:
-    """Return the keys that a pull asks of each slice, as blocks without columns.
+    """Return the keys that a pull requests from each slice, as row blocks that have no values.
 
     Raises:
         BadMessage, Rejected: The request does not match the table, or its reply would be too large.

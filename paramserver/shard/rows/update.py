@@ -64,12 +64,14 @@ def read_rows(
 
     Args:
         table: The position of the sparse table in `TableSpec.sparse_tables`.
-        parts: Each slice's partition, its ascending keys, and the update count to read at.
+        parts: For each slice, its partition, the keys to read in ascending order, and the update count
+            of the version to read.
         zeros: True to read a key without a row as zeros. Otherwise it reads as its initial value,
             unless the table has admission counters.
 
     Returns:
-        The weights of all keys in turn, float32 [n, dim], and the bytes that the missing rows need.
+        The weights of all keys in turn, float32 [n, dim], and the number of bytes that creating the
+        missing rows would take.
     """
     spec, store = parts[0][0].tables[table], parts[0][0].stores[table]
     records = [partition.read(table, keys, n) for partition, keys, n in parts]

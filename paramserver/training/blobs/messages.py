@@ -58,12 +58,12 @@ class WantedChunks:
 
 @message(211)
 class AwaitWantedChunks(RequestMessage[WantedChunks]):
-    """The driver's long poll at the relay.
+    """The driver's long poll, which asks the blob relay which chunks workers are waiting for.
 
     Attributes:
         run: The run's name.
-        uploading: The chunks that the driver already knows to be wanted.
-        progress: A count that grows while it uploads chunks or rebuilds a blob.
+        uploading: The requested chunks that the driver already knows about.
+        progress: A count that grows while the driver uploads chunks or rebuilds a blob.
     """
 
     run: str
@@ -78,7 +78,7 @@ class UploadChunkReply:
 
 @message(213)
 class UploadChunk(RequestMessage[UploadChunkReply]):
-    """Hand a wanted chunk to the relay, as the body.
+    """Upload a chunk of a blob that a worker has requested from the relay. Body: the chunk.
 
     Attributes:
         run: The run's name.

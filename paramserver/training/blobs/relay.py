@@ -1,8 +1,9 @@
 """Passes chunks from a driver to workers that cannot connect to it.
 
-A driver or a worker needs only outgoing connections: by default both listen on loopback, and they
-may be behind a NAT. The one peer that both can reach is the scheduler's. The relay's state is not
-replicated: after a failover, the workers ask the new primary.
+A driver or a worker needs only outgoing connections: by default both listen on loopback, and they may
+be behind a NAT. The only peer that both are sure to reach is the peer that hosts the run's scheduler,
+so the relay runs there. The relay's state is not replicated: after a failover, the workers ask the new
+primary.
 """
 
 from __future__ import annotations

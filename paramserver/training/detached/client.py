@@ -115,8 +115,10 @@ class StoredRuns:
         Args:
             run: The run's name.
             recipe: What to train.
-            files: By name, each input's path, or a blocking function that returns its content.
-            driver: The peer that drives the run until it is gone; None to start a driver now.
+            files: The input files by name. Each is a path, or a blocking function that returns its
+                content.
+            driver: The peer that drives the run for as long as that peer is in the cluster. If None,
+                the cluster starts a driver now.
             on_file: Called after each file.
 
         Raises:

@@ -63,8 +63,9 @@ StartDriver = Callable[[RunState], Coroutine[None, None, str | None]]
 class DriverHost:
     """Serves the runs in a cluster's storage, and starts their drivers.
 
-    Every shard with storage has one. They race for the next tenure of a run whose owner has left the
-    cluster, and the storage picks the winner; see `paramserver.training.detached.stored`.
+    Every shard with storage has a `DriverHost`. If a run's driver has left the cluster, all of them try
+    to claim the run's next tenure, which is the right to drive it. The storage accepts only one claim;
+    see `paramserver.training.detached.stored`.
 
     Args:
         peer: The shard's running peer.

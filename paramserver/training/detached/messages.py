@@ -54,8 +54,9 @@ class SubmitRun(RequestMessage[StoredStates]):
 
     Attributes:
         run: The run's name.
-        submission: The part that holds its `Submission`.
-        driver: The peer that drives it until that peer is gone; None to start a driver now.
+        submission: The stored `Part` that contains the run's `Submission`.
+        driver: The peer that drives the run for as long as that peer is in the cluster. If None, the
+            cluster starts a driver now.
     """
 
     run: RunName

@@ -105,10 +105,12 @@ class RunState(FrozenModel):
         tenure: The tenure of the driver that wrote this state.
         first_tenure: The tenure in which the run was submitted.
         submitted: When the run was submitted, in Unix seconds.
-        submission: The part that holds its `Submission`.
-        index: The part that holds the `Index` of its directory, once that has files.
+        submission: The stored `Part` that contains the run's `Submission`.
+        index: The stored `Part` that contains the `Index` of the run's directory, once the directory
+            has files.
         host: The peer that drives it.
-        attached: True while that is its submitter, which stores no files.
+        attached: True while the process that submitted the run still drives it. That process writes no
+            output files to the storage.
         status: "running" until the run has ended, and then the status of its result.
         waits_for: What it waits for, if it is not training.
         error: Why it failed, or why its last driver gave up.
@@ -117,7 +119,7 @@ class RunState(FrozenModel):
         steps: Completed steps.
         loss: The training loss.
         checkpoint: The name of its newest checkpoint.
-        failures: Drivers that crashed or gave up since that checkpoint.
+        failures: The number of drivers that have crashed or given up since the newest checkpoint.
     """
 
     format: Literal["paramserver-detached/4"] = "paramserver-detached/4"
@@ -372,7 +374,7 @@ class StoredRun:
         """Delete a run that has ended, is damaged, or whose submission was interrupted.
 
         Raises:
-            UserError: It has not ended, or there is no such run.
+            UserError: The run has not ended, or there is no such run.
             LockLost: Another peer has begun a tenure meanwhile; try again.
         """
         tenure = self._last_in("tenures")  # read first, so that no submission is missed

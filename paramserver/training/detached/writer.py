@@ -84,7 +84,7 @@ class RunWriter:
         stored: The run in the storage.
         state: The state that was written last.
         directory: The run's local directory.
-        transferred: Grows with each part that is read or written.
+        transferred: A progress counter that grows whenever part of a file is read or written.
         log: The run's checkpoints, which are written straight to the storage.
     """
 
@@ -188,7 +188,8 @@ class StoredDriver:
         peer: The driver's running peer.
         writer: The run in the storage.
         result: The run's result, which training updates.
-        stop: Stops training gracefully, given the reason; returns False to be called again later.
+        stop: Stops training gracefully, given the reason. If it returns False, it is called again
+            later.
         waits_for: Describes what the run waits for.
     """
 

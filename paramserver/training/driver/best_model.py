@@ -34,8 +34,8 @@ def read_validation(path: Path) -> dict[str, object] | None:
 def pin_best(directory: Path, validation: object = None) -> None:
     """Hard-link a run's best model as `PINNED_FILE`, so that a checkpoint can include it later.
 
-    If ``validation`` is given, the link is replaced only if the best model has that result and the
-    pinned model does not.
+    If ``validation`` is given, the link is replaced only if the best model has that validation result
+    and the pinned model does not.
 
     Raises:
         NotReady: The file had to be copied, and the copy failed.

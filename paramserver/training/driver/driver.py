@@ -439,9 +439,10 @@ class Driver:
     async def _resubmit_if_wiped(self) -> None:
         """Submit the run again if the coordinator has lost its data, or was restored from a backup.
 
-        A wiped coordinator has lost the cluster map too, and the restored map flags the active runs.
-        If only the run's configuration is gone, someone withdrew the run on purpose, unless it was
-        never placed: the leader forgets lost queued runs, and withdraws those whose driver was
+        A wiped coordinator has lost the cluster map too, and the restored map flags the active runs. If
+        only the run's configuration is gone, someone withdrew the run on purpose, and it is not
+        submitted again. The exception is a run that has never started, because the leader forgets a
+        queued run whose configuration was lost, and withdraws a queued run whose driver was
         unreachable.
         """
         coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
@@ -502,7 +503,7 @@ class Driver:
             raise next(kinds, ParamserverError)(str(message))
 
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
-        """Record a failed request, and return when the current run of failures began.
+        """Record a failed request, and return the time of the first of the consecutive failures.
 
         Time spent queued behind another run, or with this process suspended, does not count.
 

@@ -60,16 +60,17 @@ class Plan(Generic[T]):
         keep_checkpoints: Number of checkpoints to retain.
         resume: The checkpoint to resume from, if any.
         weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
-        rows: With ``weights``, the initial rows by sparse table. Those of another dimension are
-            ignored.
+        rows: If ``weights`` is given, the initial rows of each sparse table. Rows whose dimension
+            differs from the table's are ignored.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         log: Where the checkpoints go. By default, the driver puts them in the run's directory.
         url: Where the run's directory is uploaded to, if anywhere.
-        upload: With ``url``, uploads the files that a checkpoint needs. It blocks.
+        upload: If ``url`` is set, a blocking function that uploads the files that a checkpoint needs.
         script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
         pause_timeout: See `RunSpec.pause_timeout`.
-        tenure: See `RunSpec.tenure`. Above 0, the driver continues the cluster's attempt if it can, and
-            leaves it to its caller to `withdraw` the run once the model is safe.
+        tenure: See `RunSpec.tenure`. If it is above 0, the driver continues the attempt that is still
+            in the cluster, if it can. The driver's caller must then `withdraw` the run once the model
+            is stored.
         restores_best: True if the run's result depends on the file of its best model.
         model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
     """
@@ -136,8 +137,8 @@ class Plan(Generic[T]):
     def latest_resume(self) -> Resume | None:
         """Return the checkpoint for a restart of the run, or None if it has none. Blocks.
 
-        Until a resumed run has written a checkpoint, this is the one that it resumed from, even if the
-        log has newer ones of an abandoned attempt.
+        Until a resumed run has written a checkpoint, the result is the checkpoint that it resumed from,
+        even if the log has newer checkpoints of an abandoned attempt.
 
         Raises:
             BadCheckpoint: All checkpoints are damaged.

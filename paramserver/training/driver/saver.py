@@ -311,11 +311,14 @@ class RunSaver:
     async def save_final(self, result: Result, timeout: Callable[[], float]) -> None:
         """Write the run's last checkpoint, and export its weights as the run's model.
 
-        A nearly full disk may have room for only one of the two, so the model is written in any case.
+        A nearly full disk may have room for only the checkpoint or the model, so the model is written
+        even if the checkpoint fails.
 
         Args:
-            result: Receives the paths of both, and the number of steps that they include.
-            timeout: Returns how many seconds to keep retrying unreachable peers; it may shrink.
+            result: Receives the paths of the checkpoint and the model, and the number of steps that
+                they include.
+            timeout: Returns how many seconds to keep retrying unreachable peers. Later calls may return
+                less.
 
         Raises:
             TryAgain: The peers stayed unreachable.

@@ -178,7 +178,8 @@ class ComputeThread:
             epoch: Index of the epoch, from 0.
             span: Positions in the epoch's order.
             batches: The minibatches of the local steps.
-            update: Optimizer updates in ``weights``, which select the scheduled learning rate.
+            update: The number of optimizer updates in ``weights``, which selects the scheduled learning
+                rate.
             out: Receives the push, float32 [size].
             fixed_rate: If given, the local steps use it instead of the scheduled learning rate.
             info: The microbatch's position within its BSP step.

@@ -69,11 +69,11 @@ class Fragment:
     """Adjacent slices that synchronize together.
 
     Attributes:
-        slices: Their indices.
-        span: Their elements.
+        slices: The indices of the slices.
+        span: The range of the table's elements that the slices cover.
         sent: The worker's count of trained examples at the last push.
-        synced: That count at the last push that was acknowledged.
-        in_flight: True from a push until its result is merged.
+        synced: The worker's count of trained examples at the last push that was acknowledged.
+        in_flight: True if the fragment was pushed, and the round's result has not been merged yet.
         arrived: True if the result is waiting to be merged.
     """
 
@@ -110,16 +110,17 @@ class _Session:
         shared: The weights as of each fragment's last pull. A later session cannot reuse them,
             because a cancelled push or call of the thread may still be using the buffer.
         fragments: The model's fragments.
-        ranges: The ranges to train, the first from its ``start`` on.
+        ranges: The assigned ranges that remain to be trained. Training continues at the ``start`` of
+            the first range.
         known: The number of the newest assignment.
         state: The scheduler's last reply; None until the first.
         trained: The examples trained so far.
-        unsynced: Their results that are not reported yet.
+        unsynced: The results of the trained examples that have not been reported to the scheduler yet.
         sync: The number of the last synchronization that this worker began.
-        steps: Its local steps since then.
+        steps: The number of local steps since that synchronization began.
         pushed: See `SyncProgress`.
         closed: See `SyncProgress`.
-        flushing: True once it takes no more steps.
+        flushing: True once the worker takes no more steps, and only synchronizes its remaining changes.
     """
 
     shared: PulledTable
@@ -168,8 +169,9 @@ class DilocoTrainer(Trainer):
     async def train(self, work: TrainRange, _: asyncio.TaskGroup) -> None:
         """Train on ``work`` and on all following assignments, and then synchronize all fragments.
 
-        The last results, or a non-finite one, are left in the pending report. Unlike
-        `RangeTrainer.train`, this method starts no task that outlives it, so it ignores the group.
+        The final results, or a result that is not finite, are added to the next report to the
+        scheduler, which this method does not send. Unlike `RangeTrainer.train`, this method starts no
+        task that outlives it, so it ignores the group.
 
         Raises:
             ParamserverError: A pull, push or report failed; unsynchronized examples are trained again.

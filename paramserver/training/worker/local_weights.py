@@ -17,7 +17,7 @@ from paramserver_kernels.engine.magnitude import is_finite
 class LocalWeights:
     """The weights that a worker trains between synchronizations.
 
-    All methods but `train` block, and are for the compute thread.
+    All methods except `train` block, and must be called on the compute thread.
 
     Attributes:
         array: float32 [size]. Call `download` before using a part, and `upload` after changing it.

@@ -87,9 +87,10 @@ class RangeTrainer(Trainer):
             self._push_timeout.reschedule(now + self.spec.timeout)
 
     async def train(self, work: TrainRange, group: asyncio.TaskGroup) -> None:
-        """Train on a range, and on those that the scheduler reserves for this worker meanwhile.
+        """Train on a range, and on any further ranges that the scheduler reserves for this worker.
 
-        The last push, or a non-finite result, is left in the pending report.
+        The result of the last push, or a result that is not finite, is added to the next report to the
+        scheduler, which this method does not send.
 
         Args:
             work: The first range.

@@ -45,7 +45,7 @@ def checked(result: StepResult, spec: RunSpec, what: str) -> StepResult:
         what: Names the result in errors, such as "microbatch 0 of step 3".
 
     Raises:
-        UserError: One of them is invalid.
+        UserError: The result's weight, unused ranges or parameter groups are invalid.
     """
     if is_plain(result):
         return result

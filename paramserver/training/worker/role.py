@@ -38,7 +38,8 @@ class _Participation:
     """What a worker remembers about an attempt of a run, which it may join several times.
 
     Attributes:
-        incarnation: The incarnation under which the worker last joined. The run accepts each only once.
+        incarnation: The incarnation under which the worker last joined. The run accepts each
+            incarnation only once.
         over: True once the run has finished, or this worker has declined it.
         declined: True if this worker failed at the run or was banned from it.
     """
@@ -132,8 +133,8 @@ class WorkerRole:
         An error in a run only ends this worker's part in that run.
 
         Raises:
-            Banned: This worker was banned from a run, and has neither a shard role nor other runs
-                to stay for.
+            Banned: This worker was banned from a run, and has no reason to keep running, because it is
+                not a shard and cannot work for other runs.
             KernelError: The device could not be opened, or has failed.
         """
         try:

@@ -41,9 +41,9 @@ class RowCall:
     Attributes:
         step: The BSP step whose rows it reads; None for the newest.
         training: False in evaluation.
-        wanted: By sparse table: the ids that are known in advance, their distinct keys, and the
-            position of each id among those.
-        pulled: The weights of these keys.
+        wanted: For each sparse table, the ids that are known in advance, their distinct keys, and the
+            index of each id's key among those keys.
+        pulled: The pulled weights of the keys in ``wanted``.
         error: Why a read has failed, which makes the call's result worthless.
         abandoned: True once nobody waits for the result.
     """
@@ -76,7 +76,7 @@ class RowFetcher:
             call.wanted[name] = next(shared, None) or (own, *distinct_keys(own))
 
     async def prefetch(self, call: RowCall) -> None:
-        """Pull the rows that `plan` has noted.
+        """Pull the rows whose ids `plan` has recorded in ``call``.
 
         Raises:
             StepPassed: The shards no longer have the rows of the call's step.

@@ -77,13 +77,15 @@ class WorkerTable(TableClient):
     ) -> StepOutcome:
         """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
 
-        The sums are resent to a new primary. Those of a closed step are duplicates, and get the same
-        reply. On a solver's table, the call returns once the step's summed gradient is committed.
+        The sums are resent to a new primary. Sums for a step that has already closed are treated as
+        duplicates, and get the same reply. On a solver's table, the call returns once the step's summed
+        gradient is committed.
 
         Args:
-            sums: Disjoint subtrees; single microbatches if the table averages them. The caller
-                has checked that they are finite. Their values must not be modified until the call
-                returns, and never if it fails: a shard in this process keeps them without a copy.
+            sums: Disjoint subtrees; single microbatches if the table averages them. The caller has
+                checked that they are finite. Their values must not be modified until the call returns.
+                If the call fails, they must never be modified again, because a shard in this process
+                keeps them without a copy.
             step: The step, counted from 0.
             microbatches: The number of microbatches in the step; the same in all its pushes.
             into: Receives the weights of ``step + 1`` if they are still retained, otherwise the

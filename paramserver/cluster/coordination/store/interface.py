@@ -144,9 +144,10 @@ class StoreSession:
     """Client-side state of a session: the ID that owns ephemeral znodes, and its validity.
 
     With a single server, every reply renews the session. With an ensemble, only replies to writes and
-    syncs do, since other replies may come from a partitioned server. Keepalives also reach the
-    ensemble's leader up to half a tick (at most T/4) late, so there the validity is T/2 and keepalives
-    are more frequent.
+    syncs do, since other replies may come from a partitioned server. A keepalive may also reach the
+    ensemble's leader up to half a tick late, which is at most a quarter of the session timeout T. With
+    an ensemble, a renewal therefore guarantees the session for only T/2, and keepalives are sent more
+    often.
 
     Attributes:
         timeout: Session timeout T in seconds; the server expires a session that is idle for T.

@@ -116,7 +116,8 @@ class Tree:
     def open(self, session: int, timeout: float, now: float) -> tuple[int, float]:
         """Open a session with the ID ``session``, which the caller chooses.
 
-        The result is the number of the session's first connection, 1, and its negotiated timeout.
+        Returns the attachment number of the session's first connection, which is 1, and the negotiated
+        session timeout.
 
         Raises:
             Unavailable: There are too many sessions, or the ID is 0 or in use.

@@ -63,8 +63,8 @@ class SessionRecord:
         password: The password needed to resume the session.
         zxid: The highest transaction ID seen.
         events: Number of watch events received.
-        refused: Servers that closed the connection during the handshake, each with the event loop
-            time of its first consecutive rejection.
+        refused: For each server that keeps closing the connection during the handshake, the event loop
+            time at which it began to do so.
     """
 
     session: int = 0

@@ -1,10 +1,10 @@
 """TLS over one connection, with exact backpressure and without copying whole bodies.
 
-The TLS transports of asyncio and uvloop encrypt everything at once, and report an empty write
-buffer however much is unsent. Flow control and liveness checks depend on that number. A session
-therefore runs `ssl.SSLObject` over the raw transport. It keeps references to the plaintext and
-encrypts the next chunk only when the kernel has accepted the last, and it decrypts on demand,
-directly into the receiver's buffers.
+The TLS transports of asyncio and uvloop encrypt everything at once, and report an empty write buffer
+however much is unsent. Flow control and liveness checks depend on that number. A session therefore runs
+`ssl.SSLObject` over the raw transport. It keeps references to the plaintext and encrypts the next chunk
+only when the kernel has accepted the previous chunk, and it decrypts on demand, directly into the
+receiver's buffers.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class TlsSession:
     Attributes:
         remote_speaks_tls: Whether the first byte received begins a TLS record; None before it.
         established: True once the TLS handshake is complete.
-        authenticated: Set by the owner. Until then reads are small, and stop after each record.
+        authenticated: The owner sets this to True once the remote end has authenticated. Until then,
+            reads are small, and stop after each record.
         incomplete: True if a record has been partially received.
     """
 

@@ -46,7 +46,7 @@ def job_manifest(
 
     Args:
         job: The run's peers and their resources.
-        peers: One group of `group_peers`.
+        peers: The peers that the Job starts, which are one of the groups that `group_peers` returns.
         name: The name of the Job and of its Secret.
         run: The value of `RUN_LABEL`, which all Jobs of the run share.
         template: The user's pod template; see `merge`.

@@ -32,7 +32,7 @@ class _Peer:
         actor: The peer's Ray actor; None before it is requested and after it has died.
         call: The actor's call in flight: ``start`` while pending, and then ``status``.
         node: The ID of the peer's node. While the peer is pending, this is the preferred node, if any.
-        output: The end of its output, which is kept here because its node may die.
+        output: The last part of the peer's output, which is kept here because the peer's node may die.
         offset: The total size of its output.
     """
 

@@ -25,8 +25,8 @@ class RayNode:
 
     Attributes:
         id: Its ID, in hex.
-        total: Its resources.
-        available: Those that are not reserved.
+        total: All of the node's resources.
+        available: The node's resources that are not reserved.
         autoscaled: True if an autoscaler started it.
     """
 
@@ -54,7 +54,7 @@ def choose_nodes(
     """Return a node's ID for each peer that fits now, with as few peers per node as possible.
 
     Args:
-        nodes: The cluster.
+        nodes: The cluster's live nodes.
         needs: The resources of each new peer, by name, in order of priority.
         used: The node of each peer that already runs.
     """
@@ -97,7 +97,7 @@ def largest_cluster(config: Mapping[str, Any]) -> list[Resources] | None:
 
 
 def check_capacity(nodes: Sequence[Resources], needs: Sequence[Resources], limit: str) -> None:
-    """Check that some peers fit on a cluster when it is idle.
+    """Check that the given peers would all fit on the cluster if it were idle.
 
     Args:
         nodes: Each node's total resources.
@@ -105,7 +105,7 @@ def check_capacity(nodes: Sequence[Resources], needs: Sequence[Resources], limit
         limit: How to make the cluster larger, for the error message.
 
     Raises:
-        NotReady: They can never run at once.
+        NotReady: The peers can never all run at the same time.
     """
     with_gpu = [need for need in needs if "GPU" in need]
     for group in filter(None, (with_gpu, needs)):

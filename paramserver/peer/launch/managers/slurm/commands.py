@@ -75,7 +75,7 @@ def call(words: Sequence[str], script: str = "", pass_fds: Sequence[int] = ()) -
 
 
 def peer_script(job: LaunchJob, name: str, *bootstrap: str) -> str:
-    """Return the Bash script that runs the setup lines, and then becomes a peer.
+    """Return the Bash script that runs the setup lines, and then runs the peer with ``exec``.
 
     Args:
         job: The job.

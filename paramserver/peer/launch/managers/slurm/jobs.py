@@ -101,8 +101,8 @@ class BatchJobs:
     """Submits peers with ``sbatch``, and follows all of them with one ``squeue``.
 
     Args:
-        job: The peers.
-        name: The name of all their jobs, which no other job has.
+        job: The description of the run's peers.
+        name: The Slurm job name that all peers share. No other Slurm job has this name.
         directory: The private directory, on a file system that the nodes share.
 
     Attributes:

@@ -73,11 +73,12 @@ class JobSteps:
     """Starts peers with ``srun``, whose standard input is the lifeline. Never polls the controller.
 
     Args:
-        job: The peers.
+        job: The description of the run's peers.
         allocation: The ID of the enclosing Slurm job.
 
     Attributes:
-        cancel_script: Shell code for the guardian, whose process group every ``srun`` joins.
+        cancel_script: The shell code with which the `Guardian` stops the peers. Every ``srun`` joins
+            the guardian's process group.
     """
 
     # On NFS, the directory "$1" cannot be removed while srun has a file in it open.

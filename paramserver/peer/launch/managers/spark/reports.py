@@ -47,7 +47,7 @@ class TaskReport:
     """What one task has reported.
 
     Attributes:
-        token: What the task must send to be recognized.
+        token: The token with which the task identifies itself to the launcher.
         status: Its peer's status.
         output: The end of its peer's output.
     """
@@ -76,7 +76,7 @@ class ReportServer:
         host: The address to listen on, with any free port.
 
     Attributes:
-        port: That port.
+        port: The port on which the server listens.
 
     Raises:
         OSError: The address cannot be bound.

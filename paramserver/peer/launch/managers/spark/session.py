@@ -42,7 +42,7 @@ def open_context(config: SparkConfig, directory: Path, timeout: float) -> Any:
 
     Raises:
         NotReady: The application could not be started.
-        UserError: The active session is of Spark Connect, or contradicts ``config``.
+        UserError: The active session is a Spark Connect session, or contradicts ``config``.
     """
     from pyspark import SparkContext
     from pyspark.sql import is_remote

@@ -53,7 +53,9 @@ def default_size(settings: Settings) -> TaskSize:
 
 
 def task_size(settings: Settings, cpus: int, gpus: float) -> TaskSize:
-    """Return the resources that a peer's task reserves, which are the default ones if they suffice.
+    """Return the resources that the Spark task of one peer reserves.
+
+    These are the application's default resources per task, if those are enough for the peer.
 
     Raises:
         NotReady: The executors have no GPUs.
@@ -83,11 +85,11 @@ def executor_slots(settings: Settings, cores: int, size: TaskSize) -> int:
 
 
 def max_slots(settings: Settings, executors: Sequence[Executor], size: TaskSize) -> float | None:
-    """Return how many tasks of a size the application can ever run at once.
+    """Return how many tasks of the given ``size`` the application can ever run at once.
 
     Returns:
-        Infinity if dynamic allocation has no limit. None if the settings do not tell, as on a
-        standalone cluster, where an application gets all the cores that are free.
+        Infinity if dynamic allocation has no limit. None if the settings do not determine the number,
+        as on a standalone cluster, where an application gets all the cores that are free.
     """
     master = settings["spark.master"]
     if is_local(settings):
