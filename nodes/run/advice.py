@@ -22,7 +22,7 @@ def explain_speed(time: TimeDocument, seconds: float, *, plannable: bool) -> str
     """Say where the workers' time went.
 
     Args:
-        time: How all workers together spent their time.
+        time: The time breakdown, summed over all workers.
         seconds: For how long the run has trained.
         plannable: True if ``paramserver plan`` can predict the speed of such a run.
 
@@ -40,10 +40,10 @@ def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -
     """Return a warning if a DiLoCo run is too short for its outer optimizer.
 
     Args:
-        steps: The minibatches of the whole run, which the workers share.
-        local_steps: A worker's steps in a round.
-        workers: The workers with which the run starts.
-        validations: The run's validations, each of which ends a round early.
+        steps: The total number of minibatches in the run, over all workers.
+        local_steps: The number of steps that a worker takes in one round.
+        workers: The number of workers with which the run starts.
+        validations: The number of validations in the run, each of which ends a round early.
     """
     parts = max(validations, 1)
     rounds = parts * math.ceil(steps / (parts * workers * local_steps))

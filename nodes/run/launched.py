@@ -23,7 +23,7 @@ def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> 
     Args:
         settings: The run's settings. On a cluster manager, ``cluster.port`` and ``cluster.advertise``
             apply.
-        host: What `Launcher.connect` returned.
+        host: This machine's address as the peers see it, from `Launcher.connect`.
         shared: Listen on ``cluster.host`` and ``cluster.port`` even if the peers are local.
     """
     cluster = settings.cluster
@@ -50,12 +50,14 @@ def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> 
 async def new_cluster(
     settings: RunSettings, run: str, host: str, page: RunPage, *, shared: bool = False
 ) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
-    """Host the coordinator of a cluster for one run; yield its peer, and what others need to join.
+    """Host the coordinator of a new cluster for one run.
+
+    Yields the peer that hosts the coordinator, and the information that other peers need to join.
 
     Args:
         settings: The run's settings.
-        run: Its name, under which this user's commands find the cluster.
-        host: What `Launcher.connect` returned.
+        run: The run's name, under which this user's commands find the cluster.
+        host: This machine's address as the peers see it, from `Launcher.connect`.
         page: The run's status page.
         shared: Whether peers may also be started by hand. The cluster then has the configured
             address and secret, if there are any, instead of generated ones.
@@ -79,7 +81,7 @@ class LaunchedPeers:
         launch: The peers and their launcher.
         peer: The driver's running peer.
         bootstrap: What the peers need to join its cluster.
-        review: Judges the peers that exit; see `Supervisor`.
+        review: Decides whether a peer that has exited is restarted; see `Supervisor`.
         own: False if the peers are workers that join an existing cluster, and use its shards.
 
     Attributes:

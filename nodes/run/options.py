@@ -43,7 +43,7 @@ def expand_ranges(flags: Mapping[str, object]) -> dict[str, object]:
 
 
 def check_no_counts(flags: Mapping[str, object], settings: RunSettings, join: str | None) -> None:
-    """Refuse a number of peers to start if a recipe trains on the peers of an existing cluster.
+    """Raise an error if the user asks to start peers, but the run joins an existing cluster.
 
     Args:
         flags: The values of the user's options or keyword arguments, by key. A number in the recipe

@@ -131,11 +131,12 @@ def plan_peers(
 ) -> Peers:
     """Return the peers that a run's settings ask for. Starts nothing.
 
-    The shards of a script are always processes of their own: a script's memory then holds no slices,
-    and its crash loses none.
+    The shards of a script are always separate processes. A script's process then holds no slices, so no
+    slice is lost if the script crashes.
 
     Args:
-        settings: Its sections ``cluster``, ``launch`` and ``device`` describe the peers.
+        settings: The run's settings, whose sections ``cluster``, ``launch`` and ``device`` describe the
+            peers.
         run: The run's name.
         directory: The run's directory.
         slot: The run's index among several of equal size on this machine. Its workers take the

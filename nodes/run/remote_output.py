@@ -101,7 +101,7 @@ class RemoteOutput:
 
     Attributes:
         url: The prefix.
-        directory: The directory. It is deleted once everything has been uploaded.
+        directory: The local directory. It is deleted once everything has been uploaded.
         log: The run's checkpoints in the store.
     """
 
@@ -155,7 +155,9 @@ class RemoteOutput:
                 link(path, self.directory / path.name)
 
     def start(self, timeout: float) -> Callable[[], None]:
-        """Take the prefix over from any earlier driver, now that the run is ready to start.
+        """Take ownership of the run's prefix in the object store from any earlier driver.
+
+        Call this when the run is ready to start.
 
         Args:
             timeout: Seconds without progress after which the final upload is given up.
@@ -271,7 +273,7 @@ def upload_run(directory: Path, location: Path, timeout: float) -> ObjectUrl:
     """Upload a run's directory to an unused prefix, or finish its upload; return the URL.
 
     Raises:
-        UserError: The directory is not that of a run that has ended, or the prefix holds another.
+        UserError: The directory is not that of a run that has ended, or the prefix holds another run.
         NotReady: The store is unreachable.
         TryAgain, LockLost: The upload failed.
     """

@@ -37,10 +37,12 @@ COUNT_KEYS = ("peers", "shards", "workers")
 
 
 def latest(folder: Path) -> Checkpoint:
-    """Load the latest valid checkpoint in a run's directory, or the checkpoint that ``folder`` is.
+    """Load the latest valid checkpoint in the run directory ``folder``.
+
+    ``folder`` may also be the folder of a single checkpoint, which is then loaded.
 
     Raises:
-        BadCheckpoint: There is none, or all are corrupt.
+        BadCheckpoint: There is no checkpoint, or all checkpoints are corrupt.
         UserError: The run is still in progress and has no checkpoint yet.
     """
     try:
@@ -83,7 +85,7 @@ def restore_settings(
     Args:
         model: The class of the settings.
         checkpoint: The checkpoint to resume from.
-        stored: The dump of its `stored_settings`.
+        stored: The settings that the checkpoint stores, as dumped from `stored_settings`.
         sets: The ``key=value`` arguments of ``--set``.
         flags: The values of dedicated options, by key.
         aliases: Further environment variables, and the keys that they set.

@@ -90,7 +90,10 @@ def record_outcome(result: Result) -> Iterator[None]:
 
 
 class Session(ABC, Generic[T]):
-    """One run. The caller prepares it, awaits `run`, and may `stop` or `cancel` it from that loop.
+    """Manages one run from its preparation to its end.
+
+    The caller prepares the session and awaits `run`. It may call `stop` or `cancel` from the same event
+    loop.
 
     Use it as a context manager: it locks the run's directory, and stops leftover peers on exit.
 

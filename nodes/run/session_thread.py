@@ -120,8 +120,8 @@ class SessionRun:
 def run_in_thread(run: SessionRun) -> signal.Signals | None:
     """Run a session to its end, regardless of this thread's event loop and signal handlers.
 
-    This thread calls the callbacks. An exception raised in it stops the run gracefully and is then
-    re-raised.
+    The user's callbacks run on the calling thread. An exception raised on that thread stops the run
+    gracefully and is then re-raised.
 
     Returns:
         The signal that stopped the run, or None.

@@ -99,9 +99,10 @@ class DilocoConfig(Section):
         momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
             method. The first rounds' changes are the largest, and full momentum overshoots them.
         fragments: The number of parts of the model that synchronize in turn.
-        overlap: Whether workers train on while a fragment synchronizes.
-        quorum: The fraction of the workers whose pushes let a round close.
-        grace: The seconds for which a round then waits for the others. A later push joins the next.
+        overlap: Whether workers continue training while a fragment synchronizes.
+        quorum: The fraction of the workers that must have pushed before a round can close.
+        grace: The seconds for which a round that has its quorum waits for the remaining workers. A push
+            that arrives later joins the next round.
     """
 
     learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0

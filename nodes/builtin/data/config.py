@@ -183,9 +183,10 @@ class DataConfig(Section):
             downloaded. This and the other paths may be in an object store: `s3://bucket/key`.
         root: A directory to search for relative paths that are not in the current directory. Also
             set by the environment variable `PARAMSERVER_DATA`.
-        sql: A SELECT statement, in DuckDB's dialect, whose result is the data to train on. It calls
-            the data in `path` (and in `test_path` and `validation_path`) `data`, and other files
-            by their quoted paths. It runs only where training is started.
+        sql: A SELECT statement, in DuckDB's dialect, whose result is the data to train on. The query
+            refers to the data in `path` (and in `test_path` and `validation_path`) by the table name
+            `data`, and to other files by their quoted paths. It runs only on the machine where training
+            is started.
         label: The label column of tabular data, by name or zero-based index. Negative indices count
             from the end.
         header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
@@ -200,8 +201,8 @@ class DataConfig(Section):
         test_path: A separate file or directory with the test split.
         validation: The fraction of the remaining training rows to hold out for validation. For
             text, a fraction of the whole text, just before the test split; the default is then 0.1.
-        validation_path: A separate file or directory with the validation split. Excludes
-            `validation`. For `"mnist"`, an IDX image file or its directory.
+        validation_path: A separate file or directory with the validation split. It cannot be combined
+            with `validation`. For `"mnist"`, an IDX image file or its directory.
         split_seed: The seed of the test and validation splits. It is independent of the run's seed,
             so that runs are compared on the same rows.
         standardize: `true` scales each feature to mean 0 and variance 1, `"min_max"` to the range 0
@@ -221,8 +222,8 @@ class DataConfig(Section):
         pipeline: The preprocessing steps, in order. Columns that they leave unencoded get default
             steps for their type.
         sparse: Turn the data's categories, text and sparse rows into ids for a sparse model, instead of
-            features from vocabularies of bounded size. By default true if the model has a sparse
-            layer; without a model, the data decides.
+            features from vocabularies of bounded size. By default true if the model has a sparse layer;
+            without a model, it is chosen from the data.
         missing: What to do with missing values in tabular data. `"impute"` leaves them to the pipeline,
             `"error"` rejects the file, and `"drop"` leaves out the row, also if its label is missing.
         on_error: What to do with malformed rows, invalid values and unreadable files. `"error"`

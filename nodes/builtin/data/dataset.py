@@ -51,7 +51,7 @@ class Dataset:
         name: The name used in messages.
         schema: The shapes, class names and preprocessing.
         store: The blocks.
-        augment: Applied to every training minibatch.
+        augment: The random augmentation that is applied to every training minibatch.
     """
 
     name: str
@@ -67,7 +67,7 @@ class Dataset:
         """Open a dataset that was prepared on this or on another machine.
 
         Args:
-            digest: Its `fingerprint`.
+            digest: The dataset's `fingerprint`.
             fetch: Provides the manifest and the blocks that this machine's cache lacks.
             name: The name used in messages.
 

@@ -82,10 +82,10 @@ class IdBatch:
     """The (id, value) entries of some examples, as a CSR matrix with a column per distinct id.
 
     A model looks up one row of weights per element of `ids`, and `indices` address those rows. An
-    example may have no entry, or several of one id. ``batch[rows]`` selects examples.
+    example may have no entry, or several entries with the same id. ``batch[rows]`` selects examples.
 
     Attributes:
-        ids: int64 [distinct], ascending. Each occurs in an entry.
+        ids: int64 [distinct], ascending. Every id occurs in at least one entry.
         indptr: int32 [rows + 1], from 0: example ``i`` has the entries ``indptr[i]:indptr[i + 1]``.
         indices: int32 [entries]: the position of each entry's id in `ids`.
         values: float32 [entries].
@@ -158,9 +158,10 @@ class Encoded:
     """Rows of model inputs. ``encoded[rows]`` selects rows.
 
     Attributes:
-        dense: The first features [rows, dense features], possibly none. float32 values are final.
-            Unsigned integers (pixels, tokens) are multiplied by a scale for each minibatch.
-        sparse: The remaining features, or the ids, if there are any.
+        dense: The dense features [rows, dense features], of which there may be none. float32 values
+            need no further preprocessing. Unsigned integers (pixels, tokens) are multiplied by a scale
+            for each minibatch.
+        sparse: The sparse features that follow the dense features, or the ids, if there are any.
     """
 
     dense: npt.NDArray[Any]

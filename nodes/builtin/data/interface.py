@@ -20,7 +20,8 @@ class InputOptions:
     """How to read data for a trained model.
 
     Attributes:
-        config: The format keys, `missing` and `on_error`. Its `sql` is never used.
+        config: The `data` section, of which only the keys for the file format, `missing` and `on_error`
+            are used. Its `sql` is never run.
         label: The label column, if it is not where it was in training.
         sql: A query that the user gave explicitly.
         known_ids: Tells which ids a sparse model has weights for, so that unknown ids are reported.
@@ -39,7 +40,8 @@ class ModelInputs(NamedTuple):
     """The rows of a source as a trained model's preprocessed inputs.
 
     Attributes:
-        rows: Their number, including any that the options leave out of an evaluation.
+        rows: The number of rows, including any that are left out of an evaluation because of missing or
+            invalid values.
         chunks: The features and any labels, in the order of the source and in bounded memory.
         files: The file of each row, if they are images or videos.
     """
@@ -86,8 +88,9 @@ class Preparation(NamedTuple):
 
     Attributes:
         base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
-        choose_sparse: Decide by the data instead of by `data.sparse`.
-        directories: Collects the directories of the images that the data names.
+        choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
+            sparse.
+        directories: Receives the directories of the image files that the data refers to.
     """
 
     base: Schema | None

@@ -21,10 +21,10 @@ class TabularSchema:
         names: All columns in order, to locate `columns` in a file without a header.
         label: The label column, one of `names`.
         named: False if the file had no header; `names` are then "0", "1", ….
-        decimal_comma: Numbers were written as in 1,5.
-        from_query: The data was the result of `data.sql`.
-        inherited: The pipeline extends that of a model that was fine-tuned.
-        images: The first feature and the shape of each column of images.
+        decimal_comma: True if numbers had a decimal comma, as in "1,5".
+        from_query: True if the data was the result of `data.sql`.
+        inherited: True if the pipeline extends the pipeline of the base model that was fine-tuned.
+        images: For each column of images, the index of its first feature and the shape of one image.
     """
 
     pipeline: str = field(repr=False)
@@ -48,7 +48,7 @@ class IdSchema:
     """The ids that a sparse model reads; see `IdBatch`.
 
     Attributes:
-        fields: The number of ids of every example, if each has one per column, in a fixed order.
+        fields: The number of ids per example, if every example has one id per column, in a fixed order.
             None if examples have lists of any length.
     """
 

@@ -65,8 +65,8 @@ def read_for_model(data: Any, schema: Schema, options: InputOptions) -> Iterator
     """Open data for prediction or evaluation. Tabular data and images need bounded memory.
 
     Args:
-        data: A path or a URL, a data frame or a dict of columns. Without labels also an array or a
-            list of rows; with labels also ``(x, y)``.
+        data: A path or a URL, a data frame or a dict of columns. For prediction, it may also be an
+            array or a list of rows. For evaluation, it may also be ``(x, y)``.
         schema: The model's schema.
         options: How to read the data.
 
@@ -146,7 +146,8 @@ def load_dataset(
     Args:
         config: A recipe's `data` section.
         base: The schema of a model to fine-tune. Tabular data keeps its preprocessing and its classes.
-        choose_sparse: Let the data's content decide instead of `data.sparse`; `Schema.ids` tells how.
+        choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
+            sparse. `Schema.ids` is set if it is.
 
     Returns:
         The dataset. Its rows are read from the cache on demand.

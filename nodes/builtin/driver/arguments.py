@@ -70,7 +70,8 @@ def keyword_flags(
 ) -> dict[str, object]:
     """Return the recipe keys for the extra keyword arguments of the function ``caller``.
 
-    Its ``own`` keyword arguments are among the suggestions for a misspelled one.
+    ``own`` lists the keyword arguments that the function itself declares. They are included in the
+    suggestions for a misspelled argument.
 
     Raises:
         UserError: An argument is not a key.

@@ -102,8 +102,9 @@ def train(
         zookeeper: Train on the running cluster that is registered with this ZooKeeper ensemble.
         secret_file: The file with that cluster's secret.
         callbacks: Functions that are called with each event of the run, a dict with a "kind", on the
-            calling thread. The run does not wait for them. One that returns True stops the run
-            gracefully, with the status "stopped". So does an exception, which is then re-raised.
+            calling thread. The run does not wait for them. A callback that returns True stops the run
+            gracefully, with the status "stopped". An exception in a callback also stops the run, and is
+            then re-raised.
         progress: Show progress on stderr, or below the cell in a notebook.
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
             Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
@@ -287,7 +288,8 @@ def evaluate(
             its recipe.
         label: The label column of a CSV file; defaults to the recipe's.
         header: Whether a CSV file has a header line; defaults to the recipe's setting.
-        sql: A query that derives the model's columns from the tabular data, which it calls ``data``.
+        sql: A query that derives the model's columns from the tabular data. The query reads that data
+            under the table name ``data``.
         device: "auto", "cpu", "gpu", a device index or name, or "numpy".
 
     Returns:

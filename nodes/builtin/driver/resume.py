@@ -143,7 +143,8 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
     """Check that ``recipe`` describes the checkpoint's run, and return the checkpoint to resume from.
 
     A learning rate from ``paramserver runs set`` outlasts a restart with an unchanged recipe. It is
-    dropped if the recipe's own schedule has changed, because that is the later decision.
+    dropped if the recipe's own schedule has changed, because the user changed the recipe after setting
+    that rate.
 
     Raises:
         BadCheckpoint: The checkpoint has no recipe, or a corrupt one.

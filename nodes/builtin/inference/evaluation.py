@@ -55,7 +55,7 @@ def evaluate_model(
         data: The data to evaluate on; None for the test split of the model's recipe.
         label: Label column of tabular data; by default the column used in training.
         header: Whether a CSV file has a header row; by default as in training.
-        sql: A query over tabular data. The one in the model's recipe is never run.
+        sql: A query over tabular data. The query in the model's recipe is never run.
         device: Device selector, as for ``--device``.
         data_root: Overrides the recipe's ``data.root`` when `data` is None.
 

@@ -37,8 +37,9 @@ class InputBatches:
     """Preprocessed rows in their original order.
 
     Attributes:
-        rows: Their number, including any that the options leave out of an evaluation.
-        batches: The rows.
+        rows: The number of rows, including any that are left out of an evaluation because of missing or
+            invalid values.
+        batches: The rows, in batches.
         files: The file of each row, if they are images or videos.
     """
 

@@ -150,7 +150,8 @@ class TrainedModel:
         model: The network architecture.
         schema: The input shape, columns, preprocessing and class names.
         weights: All dense parameters as a flat float32 vector, in the order of `model.layout`.
-        rows: The sparse table of each sparse layer; `lookup(ids)` returns rows, and `len` their number.
+        rows: The sparse table of each sparse layer. A table's `lookup(ids)` returns rows, and
+            `len(table)` is its number of rows.
         data_fingerprint: Identifies the data that it was trained on; None if that is unknown.
     """
 
@@ -237,8 +238,8 @@ class TrainedModel:
                 or Polars data frame, an Arrow table, a dict of columns, a dict of scalars for one
                 row, a list of such dicts, or a list of rows with the training data's columns in
                 order.
-            sql: A query that derives the model's columns from the data, which it calls `data`. The
-                query used in training is never run implicitly.
+            sql: A query that derives the model's columns from the data, which the query reads under the
+                table name `data`. The query used in training is never run implicitly.
 
         Returns:
             float32 probabilities [rows, classes], or regression values [rows, targets] in the
@@ -269,8 +270,8 @@ class TrainedModel:
             sql: A query, as for `predict`.
 
         Returns:
-            The class labels [rows]. They are integers or booleans if all class names are, unless
-            the training labels had a string type; otherwise strings.
+            The class labels [rows]. They are integers or booleans if all class names spell such values,
+            and the training labels did not have a string type. Otherwise they are strings.
 
         Raises:
             DataError: `x` is invalid; see `predict`.

@@ -96,9 +96,9 @@ def export_onnx(
 ) -> list[TensorSignature]:
     """Write a trained model as an ONNX file (opset 17) with a dynamic batch axis.
 
-    A model that was trained on tabular data has one input per column; any other has ``input``. A
-    classifier has the outputs ``probabilities`` and ``label``, and a regression model has
-    ``predictions``.
+    A model that was trained on tabular data has one input per column; any other model has a single
+    input named ``input``. A classifier has the outputs ``probabilities`` and ``label``, and a
+    regression model has ``predictions``.
 
     Args:
         model: A model, or a path that `paramserver.load` accepts.

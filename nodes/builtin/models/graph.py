@@ -105,7 +105,7 @@ class GraphBuilder:
         build: Adds the vertices of one layer and returns its output.
         output_units: The default `units` of an output layer: the number of classes or targets.
         features: The number of dense features of an example.
-        ids: The ids of an example, if it has any.
+        ids: The description of an example's ids, if the data has ids.
         is_binary: True if the outputs are the logits of two classes.
         vertices: The vertices so far, in topological order.
         layer_index: The number of configured layers built so far.

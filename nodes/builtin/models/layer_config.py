@@ -241,7 +241,8 @@ class LayerConfig(Section):
         bias: If false, the layer has no bias.
         scale: If false, a normalization layer has no learned gain.
         alpha: The slope of `"relu"` (0) and `"leaky_relu"` (0.01) below zero, the slope of
-            `"hard_sigmoid"` (1/6), or the saturation value of `"elu"` (1). Defaults in parentheses.
+            `"hard_sigmoid"` (1/6), or the saturation value of `"elu"` (1). The numbers in parentheses
+            are the defaults.
         max_value: The maximum of `"relu"` or `"leaky_relu"`.
         recurrent_activation: The gates' activation. Defaults to `"sigmoid"`.
         reset_after: If true (the default, as in PyTorch), a GRU applies its reset gate after the
@@ -256,8 +257,8 @@ class LayerConfig(Section):
         factors: The number of repetitions along each axis.
         rank: The number of factors per id and unit. Defaults to 8.
         pooling: `"sum"` (the default), or `"mean"`, which divides by the example's number of ids.
-        length: The number of ids per example: longer lists are cut, and shorter ones padded with
-            zeros. Defaults to the number of columns, if each gives one id.
+        length: The number of ids per example: longer lists are cut, and shorter ones padded with zeros.
+            Defaults to the number of columns, if each column gives exactly one id per example.
         optimizer: The `SparseOptimizer` of the layer's rows, such as `{ name = "ftrl", l1 = 1e-4 }`.
             Defaults to AdaGrad with a learning rate of 0.1. The `train` section's optimizer, weight
             decay and clipping apply only to dense weights, including a sparse layer's bias.

@@ -80,7 +80,7 @@ class Model:
         outputs: The number of classes or targets.
         positions: The number of targets per example. If above 1, the output is [positions, outputs].
         extras: Tensors that belong to no layer, such as those of pretraining.
-        ids: The ids of an example, if it has any besides its features.
+        ids: The description of an example's ids, if the data has ids in addition to its features.
 
     Attributes:
         inputs: The number of features per example.

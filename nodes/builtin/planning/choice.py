@@ -39,10 +39,10 @@ class Option:
     """One variant of a recipe, trained on a given number of a cluster's workers.
 
     Attributes:
-        variant: Its mode and codec.
+        variant: The variant, which specifies the training mode and the codec.
         workers: The number of workers.
         settings: The variant's settings, and those that suit this number of workers.
-        prediction: Its speed.
+        prediction: The predicted speed.
         rounds: In DiLoCo, the rounds of the whole run.
     """
 
@@ -74,10 +74,11 @@ class Plan:
     """The predictions for a recipe on a cluster.
 
     Attributes:
-        one_machine: The recipe on a single peer, without compression.
-        configured: The recipe as it is, on the whole cluster.
-        options: Each variant on each size, the whole cluster last.
-        best: The option to use; None for one machine.
+        one_machine: The prediction for the recipe on a single peer, without compression.
+        configured: The prediction for the unchanged recipe on the whole cluster.
+        options: An option for each variant and each number of workers. The options that use the whole
+            cluster come last.
+        best: The recommended option, or None if training on one machine is best.
         alternatives: Changes after which the best option would be much faster.
     """
 

@@ -29,9 +29,10 @@ class Variant:
 
     Attributes:
         name: Its mode and codec, such as "diloco int8".
-        settings: How it differs from the recipe.
-        spec: Its run on one worker.
-        advisable: False if it may need other hyperparameters, so that only the user can choose it.
+        settings: The settings in which the variant differs from the recipe.
+        spec: The specification of a run of this variant on one worker.
+        advisable: False if the variant may need other hyperparameters, so the planner never recommends
+            it.
     """
 
     name: str
@@ -45,7 +46,7 @@ class Variants(NamedTuple):
 
     Attributes:
         task: The recipe's task.
-        own: The recipe as it is; also one of ``usable``.
+        own: The variant that is the unchanged recipe. It is also in ``usable``.
         usable: The variants that the recipe can use, from the most exact to the least exact.
         unusable: The reason for each mode that the recipe cannot use.
     """

@@ -43,9 +43,10 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
     """Prepare a recipe's dataset, and choose a model and training settings that fit it.
 
     Args:
-        recipe: The recipe so far.
+        recipe: The recipe, with only the user's settings and the defaults.
         given: The dotted keys that the user set.
-        own_model: The user's own model will replace the chosen one.
+        own_model: True if the user has supplied a model, which will replace the model that this
+            function chooses.
 
     Returns:
         A recipe document, without the data's path.

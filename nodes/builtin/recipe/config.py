@@ -66,8 +66,8 @@ class EarlyStoppingConfig(Section):
         mode: Whether lower (`"min"`) or higher (`"max"`) values of `metric` are better. Required
             unless the metric is `"loss"` or `"accuracy"`.
         max_seconds: Stop after this many seconds of training, not counting validation.
-        restore_best: When training is done, make the weights of the best validation the run's
-            model, and test those instead of the last ones. Requires validation data.
+        restore_best: When training is done, make the weights of the best validation the run's model,
+            and test those weights instead of the final weights. Requires validation data.
     """
 
     patience: PositiveInt | None = None
@@ -140,9 +140,9 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             training rows. They apply to the training and validation losses, not to test metrics.
         optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
             (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
-            Hutter 2019). It runs on the shards, except in the modes `"delta"` and `"average"`.
-            There it runs on the workers and its state is reset after each push, so that the result
-            depends neither on the worker nor on resumes.
+            Hutter 2019). The optimizer runs on the shards, except in the modes `"delta"` and
+            `"average"`. In those modes it runs on the workers and its state is reset after each push,
+            so that the result depends neither on the worker nor on resumes.
         learning_rate: A number, a list of `[update, rate]` pairs, or a mapping with a `kind`:
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
@@ -167,8 +167,9 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         clip_norm: Clips the L2 norm of the mean gradient over all trainable weights. In BSP the
             shards clip the whole step, whatever its number of microbatches. In SSP, ASP and the
             modes with local steps, a worker clips each of its minibatches.
-        row_slices: The number of slices of a model with sparse layers, and so the most shards that
-            share its rows. Each adds a little time to every step. A resumed run cannot change it.
+        row_slices: The number of slices of a model with sparse layers, and so the largest number of
+            shards that can share its rows. Each slice adds a little time to every step. A resumed run
+            cannot change it.
         max_restarts: The number of automatic restarts from the latest checkpoint after all replicas
             of a slice are lost. Defaults to 3 if the run starts its own peers, and to 0 in an
             existing cluster.

@@ -87,15 +87,17 @@ def default_model(size: DataSize, *, deterministic: bool = False) -> dict[str, A
 
 
 def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> dict[str, Any]:
-    """Return the `train` section: Adam with cosine decay, and an L1 penalty.
+    """Return the default `train` section of a recipe: Adam with cosine decay and an L1 penalty.
 
     The penalty zeroes the weights of uninformative features, to which a network is otherwise far
     more sensitive than trees are (Grinsztajn et al. 2022).
 
     Args:
-        size: The data.
-        given: The section so far. The schedule fits the epochs and batch size that the user set.
-        own_model: The network is not `default_model`, so only cautious settings apply.
+        size: The measurements of the dataset.
+        given: The recipe's `train` section before the defaults are filled in. The learning rate
+            schedule is adapted to the epochs and batch size that the user set there.
+        own_model: True if the network is not `default_model`. Only conservative settings are then
+            chosen.
     """
     batch_size = 1 << max(round(math.log2(size.rows / STEPS_PER_EPOCH)), 0)
     batch_size = min(max(batch_size, BATCH_RANGE[0]), BATCH_RANGE[1])

@@ -44,7 +44,7 @@ class IdSize:
     """The measurements of a dataset with ids from which the defaults are computed.
 
     Attributes:
-        dense: The rows, the outputs and the dense features.
+        dense: The numbers of rows and outputs, and the measurements of the dense features.
         entries: The mean number of ids of an example.
         norm: The root mean square of an example's Euclidean length.
     """
@@ -64,15 +64,17 @@ class IdSize:
 
 
 def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[str, Any]:
-    """Return the sections `model` and `train`.
+    """Return the default `model` and `train` sections of a recipe for a dataset that has ids.
 
-    The model is linear in the ids. If there are dense features too, a network over them and the
-    ids' embeddings is added to it (Wide & Deep: Cheng et al. 2016).
+    The model is linear in the ids. If there are dense features too, the model also has a network that
+    reads those features and the ids' embeddings (Wide & Deep: Cheng et al. 2016).
 
     Args:
-        size: The data.
-        given: The `train` section so far, whose epochs and batch size are kept.
-        own_model: The user's own model will replace the chosen one.
+        size: The measurements of the dataset.
+        given: The recipe's `train` section before the defaults are filled in. The epochs and batch size
+            that the user set there are kept.
+        own_model: True if the user has supplied a model, which will replace the model that this
+            function chooses.
     """
     dense = size.dense
     chosen = _schedule(size, given)

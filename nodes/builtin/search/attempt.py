@@ -79,9 +79,9 @@ class Attempt(ProgressDisplay):
     The callbacks are called on other threads.
 
     Attributes:
-        trial: What to train. It has no outcome yet.
-        recipe: Its recipe.
-        directory: Its directory.
+        trial: The trial to train, which has no outcome yet.
+        recipe: The trial's recipe.
+        directory: The trial's run directory.
         on_score: Called with an epoch and its validation metric.
         on_message: Called with each message of the running session.
         on_end: Called last, when the peers have been stopped.
@@ -133,9 +133,10 @@ class Attempt(ProgressDisplay):
 
         Args:
             dataset: The recipe's data.
-            slot: The trial's index among the simultaneous ones.
-            cores: What `place` returned.
-            abortable: Entered for the slow part, which an exception may abort at any point.
+            slot: The trial's index among the trials that run at the same time.
+            cores: The CPU cores for the trial's peers, as returned by `place`.
+            abortable: A context manager that is entered around the slow part of the preparation. An
+                exception may abort that part at any point.
 
         Raises:
             ParamserverError: The cluster manager is unreachable or too small.
@@ -183,7 +184,7 @@ class Attempt(ProgressDisplay):
 
         Raises:
             TryAgain: The attempt was stopped or lost its peers, so the trial has no outcome yet.
-            ParamserverError: Something that is not particular to this trial is wrong.
+            ParamserverError: The attempt failed for a reason that would affect other trials too.
         """
         result, metric = self._result, self.recipe.early_stopping.metric
         scores = zip(

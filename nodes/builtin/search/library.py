@@ -54,8 +54,8 @@ def search(
         model: A model that replaces the recipe's.
         sampler: "grid", "random" or "tpe" (Bergstra et al. 2011). Defaults to "grid" if ``over``
             has only lists and ``trials`` is not given, and otherwise to "tpe".
-        trials: The number of trials, unless it is a grid; 20 by default.
-        prune: Stop trials that are worse than the median. By default, unless it is a grid.
+        trials: The number of trials, 20 by default. A grid search tries all combinations instead.
+        prune: Stop trials that are worse than the median. This is the default, except in a grid search.
         metric: The validation metric that ranks the trials: "loss" or "accuracy". It sets
             ``early_stopping.metric``.
         parallel: The number of trials at a time. Each has its own peers.
@@ -72,7 +72,7 @@ def search(
     Raises:
         UserError: The recipe, the data, a key or one of its values is invalid.
         NotReady: The extra is missing, no device is usable, or the cluster manager is unreachable.
-        ParamserverError: Every trial failed, or one kept losing its peers.
+        ParamserverError: Every trial failed, or a trial kept losing its peers.
         KeyboardInterrupt: Ctrl-C stopped the search; the message names its directory.
 
     Example:

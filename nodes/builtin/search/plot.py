@@ -25,10 +25,10 @@ Groups = dict[str, Sequence[Trial]]
 
 
 def draw_plot(trials: Sequence[Trial], space: Space, metric: str) -> bytes:
-    """Return the plot as a PNG image.
+    """Plot the results of a search's trials, and return the plot as a PNG image.
 
     Args:
-        trials: From best to worst; the first is done.
+        trials: The trials from best to worst. The first must have the status "done".
         space: The searched keys.
         metric: The name of the validation metric.
 

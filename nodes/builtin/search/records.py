@@ -22,11 +22,11 @@ class Settings:
 
     Attributes:
         recipe: The explicitly set keys of the recipe that the trials vary.
-        space: What they vary.
+        space: The keys that the trials vary, and the values to try.
         sampler: How the points are chosen.
         trials: The number of trials.
         prune: Whether unpromising trials are stopped early.
-        workers: The number of workers from which the default of ``train.microbatches`` follows.
+        workers: The number of workers that determines the default of ``train.microbatches``.
         data: The fingerprint of the recipe's dataset.
         version: The version of the journal's format.
     """
@@ -48,13 +48,14 @@ class Trial:
     Attributes:
         number: Its position in the search, from 1.
         params: The value of each searched key.
-        status: "done", "pruned", "failed", or "unfinished" until it is one of those.
-        score: The validation metric of its model; if pruned, at the epoch of that decision.
+        status: "done", "pruned" or "failed", or "unfinished" while the trial has no outcome.
+        score: The validation metric of its model. For a pruned trial, it is the metric at the epoch
+            when it was pruned.
         loss: The validation loss of its model, which breaks ties.
         epochs: Completed epochs.
         seconds: Training time.
         error: Why it failed.
-        curve: The validation metric by epoch, thinned out by `is_compared`.
+        curve: The validation metric by epoch, for only the epochs that `is_compared` selects.
         test: The test metrics of its model. Only those of the best trial are ever shown.
     """
 

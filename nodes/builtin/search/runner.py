@@ -36,7 +36,7 @@ class SearchRunner:
     """Runs a search until every trial has an outcome, or until the search is stopped or fails.
 
     Attributes:
-        settings: The search.
+        settings: The search's settings.
         variants: Builds the trials' recipes.
         journal: Records the trials. Its unfinished trials run first.
         display: Shows the progress.
@@ -67,7 +67,9 @@ class SearchRunner:
         self.signals: list[signal.Signals] = []
 
     def run(self) -> None:
-        """Run trials until none is left. A signal stops them gracefully, and a second one immediately.
+        """Run trials until none is left. A signal stops the trials gracefully.
+
+        A second signal stops them immediately.
 
         Raises:
             ParamserverError: An error that is not particular to one trial ended the search. The

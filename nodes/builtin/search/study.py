@@ -33,8 +33,8 @@ class Study:
     """The sampler and the pruner of one search. Not thread-safe.
 
     Args:
-        settings: The search.
-        trials: Its trials so far.
+        settings: The search's settings.
+        trials: The trials that the search has recorded so far.
         maximize: True if higher scores are better.
         seed: Seeds the sampler.
 

@@ -120,12 +120,12 @@ class TrialRecipes:
     """Builds the recipes of a search's trials. Loads the data, which the trials then share.
 
     Args:
-        recipe: The recipe to vary; it has validation data.
+        recipe: The recipe to vary, which must have validation data.
         workers: See `nodes.builtin.search.records.Settings`.
 
     Attributes:
-        recipe: That recipe.
-        dataset: Its data.
+        recipe: The recipe that the trials vary.
+        dataset: The recipe's dataset.
         maximize: True if higher values of its validation metric are better.
 
     Raises:

@@ -119,7 +119,8 @@ class Learner:
         """Compute the gradient of the loss, summed over the examples, and wait for the device.
 
         Args:
-            weights: float32 [size], or None for the previous call's. Must not change until replaced.
+            weights: float32 [size], or None to reuse the previous call's weights. The array must not
+                change until other weights are passed.
             x: float32 [rows, inputs].
             y: int32 labels [rows] or [rows, positions], or float32 targets [rows, outputs].
             out: float32 [size]; receives the gradient.
@@ -165,7 +166,7 @@ class Learner:
         The minibatches' arrays must not change until this call or `wait` returns.
 
         Args:
-            weights: float32 [size], or None if the worker has pulled no new ones.
+            weights: float32 [size], or None if the worker has pulled no new weights.
             minibatches: Between one and ``local_steps`` minibatches.
             rate: Learning rate.
             out: float32 [size]; receives what `LocalTraining.mode` selects.

@@ -11,15 +11,16 @@ from paramserver_kernels.optimizer import OptimizerSpec
 
 
 class BatchPosition(NamedTuple):
-    """The position of a minibatch in a run.
+    """Identifies a minibatch within a run.
 
-    The position determines the minibatch's random numbers and its pretraining stage.
+    These fields determine the minibatch's random numbers and its pretraining stage.
 
     Attributes:
         seed: The run's seed.
         epoch: Index of the epoch.
-        position: Position of the first example in the epoch's order.
-        microbatch: The position within a BSP step, if the examples are one of its microbatches.
+        position: The index of the minibatch's first example in the epoch's shuffled order.
+        microbatch: If the examples are one microbatch of a BSP step, this says which microbatch of
+            which step they are.
     """
 
     seed: int
@@ -52,7 +53,8 @@ class LocalTraining:
     Attributes:
         optimizer: The optimizer of the local steps.
         local_steps: Maximum number of steps per call.
-        mode: Selects the result; see `paramserver.training.task.LocalCompute.train_locally`.
+        mode: The training mode, which determines what the local steps produce for the push; see
+            `paramserver.training.task.LocalCompute.train_locally`.
         weighted: Multiply the result of the mode "delta" by the number of examples.
     """
 

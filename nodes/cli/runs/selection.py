@@ -54,17 +54,17 @@ class SelectedRun(NamedTuple):
 def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = False) -> SelectedRun:
     """Return the run that the argument RUN and the cluster options select.
 
-    Without cluster options, the run is one in progress on this machine.
+    Without cluster options, the run must be in progress on this machine.
 
     Args:
-        run: The argument RUN. If it is omitted, the cluster's only run that has not ended is meant.
-            If all have ended, there must be only one.
+        run: The argument RUN. If it is omitted, the result is the cluster's only run that has not
+            ended. If all runs have ended, the cluster must have exactly one run.
         cluster: The cluster options.
-        training: True if the command acts on training, so that only runs in progress can be meant.
+        training: True if the command acts on training, so that only a run in progress can be selected.
 
     Raises:
-        UserError: ``run`` is invalid, or it is omitted although several runs or none can be meant.
-        NotReady: The cluster is unreachable, or has no run in progress that can be meant.
+        UserError: ``run`` is invalid, or it is omitted and there is not exactly one candidate.
+        NotReady: The cluster is unreachable, or has no matching run in progress.
     """
     name, directory = parse_run(run) if run is not None else (None, None)
     target = resolve_cluster(cluster, name)
@@ -134,10 +134,10 @@ class Found(NamedTuple):
     """What a cluster knows about a run.
 
     Attributes:
-        state: Its state in the storage.
+        state: The run's state in the cluster's storage.
         document: Its document in the coordinator.
         spec: The specification in that document.
-        driven: True if the driver that it names is a member of the cluster.
+        driven: True if the driver that the specification names is a member of the cluster.
     """
 
     state: RunState | None

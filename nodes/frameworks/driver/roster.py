@@ -66,7 +66,7 @@ class Roster:
     Attributes:
         workers: The most recently started process for each worker name.
         description: What the run trains, or None until a launched worker has described it.
-        messages: The lines to show to the user. The caller removes those that it has shown.
+        messages: The lines to show to the user. The caller removes the lines that it has shown.
         error: The error with which the run must fail, or None.
         last_failure: The latest error of a launched worker.
         finisher: The worker that runs the code after the loop.
@@ -153,9 +153,9 @@ class Roster:
     def _record_lines(self, worker: ScriptWorker) -> None:
         """Queue a worker's new output lines for the user, or keep them in case the worker fails.
 
-        All workers print much the same, so the user sees only one of them. Before training, that is the
-        first launched worker that prints anything. After training, it is the worker that runs the rest
-        of the script.
+        All workers print nearly the same lines, so the user sees the output of only one worker. Before
+        training, that is the first launched worker that prints anything. After training, it is the
+        worker that runs the rest of the script.
         """
         report = worker.report
         lines = report.lines[max(worker.lines - report.first_line, 0) :]

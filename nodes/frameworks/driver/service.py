@@ -177,7 +177,7 @@ class ScriptService:
             on_chosen: Called with the name of that worker, and of each one that takes over.
 
         Raises:
-            ParamserverError: That code failed, or no worker is left to run it.
+            ParamserverError: The code after the loop failed, or no worker is left to run it.
         """
         roster, self._weights, self._model_file = self._roster, weights, model_file
         limit, alive_at = self._peer.config.cluster.recovery_timeout, self._now()

@@ -137,7 +137,7 @@ class RowModule(torch.nn.Module):
 
         Returns:
             The index of each id's row in a matrix, that matrix, and the index of the matrix's zero row
-            for ``padding_idx``. The last is None if ``ids`` contains no padding.
+            for ``padding_idx``. The zero row's index is None if ``ids`` contains no padding.
         """
         name = type(self).__name__
         if not torch.is_tensor(ids) or ids.dtype not in (torch.int32, torch.int64) or ids.is_nested:
@@ -207,8 +207,8 @@ class Embedding(RowModule):
         embedding_dim (int): The number of weights in a row.
         optimizer (SparseOptimizer): Updates the rows. The model's own optimizer, its scheduler and
             the run's clipping apply only to the other parameters.
-        padding_idx (int | None): An id that reads as zeros, and never gets a row. A negative one is
-            an id like any other.
+        padding_idx (int | None): An id that reads as zeros, and never gets a row. A negative value is
+            an ordinary id, not an index from the end.
         device (torch.device | None): The device of the output.
         dtype (torch.dtype | None): The type of the output. The rows are always float32.
 

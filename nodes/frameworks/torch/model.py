@@ -133,7 +133,7 @@ class ModelTensors:
         return [self._constants.get(name) or checksum(tensor) for (name, _), tensor in tensors]
 
     def check_unchanged(self, checksums: list[object] | None) -> None:
-        """Raise `UserError` if the script has modified a parameter or constant, or unfrozen one.
+        """Raise `UserError` if the script has modified a parameter or constant, or unfrozen a tensor.
 
         Args:
             checksums: An earlier result of `checksums`. If it is given, the tensors' contents are

@@ -37,13 +37,13 @@ class RowSource(Protocol):
 class StoredRows:
     """A `RowSource` whose rows are held by this process, and are not trained.
 
-    A new module has such a source without any rows. It gets one with rows when a run finishes, or when
-    it loads a state dict or a model file.
+    A new module has such a source without any rows. The module gets a source with rows when a run
+    finishes, or when it loads a state dict or a model file.
 
     Args:
         keys: int64 [rows] on the CPU. Viewed as uint64, these are the results of
             `paramserver.config.spec.rows.keys_of` in ascending order.
-        weights: float32 [rows, dim] on the CPU. Both may be memory-mapped, and are not copied.
+        weights: float32 [rows, dim] on the CPU. Both tensors may be memory-mapped, and are not copied.
 
     Attributes:
         in_loop: True while this process is in the loop of a run.

@@ -119,7 +119,7 @@ class DriverLink:
         downloaded to a temporary file.
 
         Raises:
-            NotReady: The copy cannot be written; see `report` for the other errors.
+            NotReady: The temporary file cannot be written. See `report` for the other errors.
         """
         model = await self._request(FetchModelFile(0, 0))
         if await asyncio.to_thread(_is_visible, model):

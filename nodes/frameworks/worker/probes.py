@@ -36,7 +36,7 @@ def probe_dataset(
         to_array: Converts the tensors in an example.
 
     Returns:
-        The summaries; none if loading an example twice gives different results.
+        The summaries. The result is empty if loading an example twice gives different results.
     """
     count = min(length, PROBED_EXAMPLES)
     indices = [(length - 1) * i // max(count - 1, 1) for i in range(count)]

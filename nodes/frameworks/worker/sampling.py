@@ -48,7 +48,7 @@ class Sampler:
     """Maps positions in a run's epochs to the indices of one dataset, and to seeds.
 
     Args:
-        data: The dataset.
+        data: The description of the dataset.
         seed: The run's seed.
     """
 

@@ -26,11 +26,11 @@ MAX_CANDIDATES = 256
 
 @dataclass(frozen=True)
 class Leak:
-    """Columns from which the label follows.
+    """A likely target leak, which is a set of columns that (almost) determines the label.
 
     Attributes:
-        columns: Their names.
-        score: The share of the label's variation that they explain, up to 1.
+        columns: The names of the columns.
+        score: The share of the label's variation that the columns explain, up to 1.
         formula: The label in terms of the columns, if it is a sum or a product.
     """
 
@@ -49,9 +49,9 @@ def find_leaks(
     """Return the likely leaks in a sample of rows.
 
     Args:
-        numbers: The ordered columns [rows], NaN if missing.
-        categories: The unordered columns [rows], as codes.
-        label: The class code or target [rows]; none is missing.
+        numbers: The values [rows] of each column that has an order, with NaN for missing values.
+        categories: The integer codes [rows] of each categorical column.
+        label: The class code or regression target of each row. No label may be missing.
         classes: True for classification.
     """
     if len(label) < MIN_ROWS or label.min() == label.max():
@@ -85,7 +85,8 @@ def _dependence(values: Doubles, label: Doubles, *, ordered: bool, classes: bool
     rows.
 
     It is 1 if the label is a function of the column and about 0 for noise, and it fits no model
-    (Chatterjee 2021, "A new coefficient of correlation"). Being missing counts as a value.
+    (Chatterjee 2021, "A new coefficient of correlation"). A missing value is treated as one more
+    distinct value.
     """
     values = np.nan_to_num(values, nan=np.inf)
     order = np.argsort(values, kind="stable")

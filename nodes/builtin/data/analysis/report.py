@@ -18,10 +18,10 @@ RARE_CLASS = 0.1
 
 @dataclass
 class ColumnSummary:
-    """One column of tabular data, or all values of an array.
+    """Summary statistics of one column of tabular data, or of all values of an array.
 
-    `missing`, `invalid`, `mean`, and the quantiles `min` and `max` cover all rows. The
-    rest is from the sample.
+    `missing`, `invalid`, `mean`, and the quantiles `min` and `max` cover all rows. The other statistics
+    are computed from a sample of the rows.
 
     Attributes:
         name: The column's name.
@@ -29,14 +29,15 @@ class ColumnSummary:
         use: "feature", "label", or why training leaves it out: "dropped" (by the recipe),
             "identifier", "constant", "empty" or "unsupported".
         steps: The pipeline steps that training applies to it.
-        features: The number of features that they make.
+        features: The number of features that those steps produce.
         missing: The number of rows without a value.
         invalid: The number of rows whose value is not of the column's type.
         distinct: The number of distinct values; None for lists.
         mean: The mean of the numbers.
-        quantiles: Of numbers; of dates, in seconds since 1970; of the lengths of texts and lists.
-        histogram: The counts in equal intervals from the sample's minimum to its maximum, or of
-            the most frequent categories.
+        quantiles: The quantiles of the column's values. Dates count as seconds since 1970, and texts
+            and lists as their lengths.
+        histogram: The row counts in equal intervals from the sample's minimum to its maximum. For a
+            categorical column, it has the counts of the most frequent categories.
         top: The most frequent categories, with their share of the rows.
     """
 
@@ -81,11 +82,11 @@ class Analysis:
         task: "classification" or "regression".
         label: The label column of tabular data.
         shape: The shape of one example as the model sees it; None if nothing can be trained.
-        sparse: The model also sees ids, which `shape` does not count.
+        sparse: True if the model also reads ids, which `shape` does not count.
         columns: The columns of tabular data, or a summary of all input values.
         classes: The number of rows of each class, most frequent first.
-        leaks: Columns that give the label away.
-        warnings: What deserves a look before training, one line each.
+        leaks: The columns that are likely to leak the label.
+        warnings: Possible problems that the user should check before training, one line each.
     """
 
     data: str

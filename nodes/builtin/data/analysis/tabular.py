@@ -41,7 +41,8 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
 
     Args:
         config: A recipe's `data` section.
-        choose_sparse: Decide by the data instead of by `data.sparse`, as training without a model does.
+        choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
+            sparse. Training does the same if the recipe has no model.
 
     Raises:
         DataError: The data cannot be parsed, or lacks a column that ``config`` names.

@@ -99,9 +99,9 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
     """Concatenate minibatches into a new .npz file, with only one of them in memory.
 
     Args:
-        batches: At least one pair of features [rows, …] and labels [rows] or targets [rows, …]. It
-            is read once, and its own errors pass unchanged.
-        path: The file to create. Its directory needs room for the data twice.
+        batches: At least one pair of features [rows, …] and labels [rows] or targets [rows, …]. The
+            iterable is read once, and any error that it raises propagates unchanged.
+        path: The file to create. Its directory needs free space of twice the data's size.
 
     Returns:
         The recipe values that load the file, by dotted key.

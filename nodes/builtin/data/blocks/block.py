@@ -1,10 +1,10 @@
 """A block of examples, and its file format.
 
 A block is a safetensors file (https://github.com/huggingface/safetensors#format) with the tensors
-``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features.
-Ids are dictionary-encoded: ``ids`` lists the block's distinct ones, so that those of a minibatch are
-found without sorting or hashing, and ``values`` is absent if all are 1. A block of training text has
-only ``text``.
+``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features. Ids are
+dictionary-encoded: ``ids`` lists the block's distinct ids, so that the distinct ids of a minibatch can
+be found without sorting or hashing. ``values`` is absent if all values are 1. A block of training text
+has only ``text``.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@
     datasets/tmp-…/                   a preparation in progress, or a reader's temporary files
     sources/KEY                       a link to that file; KEY is a hash of a source and its settings
 
-A process holds a shared lock on each directory that it uses, and eviction needs an exclusive one.
-The kernel releases locks, so a killed process leaves nothing that cannot be evicted. Files are not
-synced: checksums find what a power failure damaged.
+A process holds a shared lock on each directory that it uses, and eviction needs an exclusive lock. The
+kernel releases locks, so a killed process leaves nothing that cannot be evicted. Files are not synced
+to disk, because checksums detect any damage from a power failure.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ Those subdirectories may have too many files to scan.
 
 
 class EntryLock:
-    """A directory of the cache that is not evicted until `release` or garbage collection.
+    """A lock that keeps one directory of the cache from being evicted.
+
+    The lock is held until `release` is called, or until this object is garbage collected.
 
     Attributes:
         path: The directory, which is created if necessary.
@@ -88,8 +90,9 @@ class Cache:
     """The cache of prepared datasets. The least recently used ones are evicted first.
 
     Attributes:
-        directory: Its location.
-        limit: Its bound in bytes. Only the datasets that are in use can exceed it.
+        directory: The cache's directory.
+        limit: The cache's maximum size in bytes. It is exceeded only if the datasets that are in use do
+            not fit.
     """
 
     directory: Path

@@ -78,10 +78,11 @@ class Manifest(_Record):
         data_schema: The shapes, class names and fitted preprocessing.
         splits: The blocks of each split.
         dtype: The type of the stored dense features.
-        sparse_width: The number of sparse features, which follow the dense ones. Ids do not count.
+        sparse_width: The number of sparse features, which follow the dense features. Ids are not
+            counted as features.
         feature_range: The least and the greatest preprocessed feature value in the training split.
         targets: Statistics of the regression targets.
-        reconstruct: The targets are the preprocessed features, instead of the stored labels.
+        reconstruct: True if the targets are the preprocessed features, instead of the stored labels.
         windows: For a text, the number of training windows that are sampled per epoch.
     """
 

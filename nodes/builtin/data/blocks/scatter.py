@@ -1,7 +1,7 @@
 """An external shuffle: puts any number of rows into a random order in bounded memory.
 
-Like an external merge sort, it first writes shuffled runs to disk. Each group of the output then
-takes an equal share of every run, so it is a stratified sample of the whole input, however that was
+Like an external merge sort, it first writes shuffled runs to disk. Each group of the output then takes
+an equal share of every run, so it is a stratified sample of the whole input, however the input was
 sorted. The runs shrink as they are read, so the shuffle needs no more disk space than its result.
 """
 

@@ -54,7 +54,7 @@ class Split:
         """Copy the preprocessed rows ``[start, stop)`` into ``x``, and their labels into ``y``.
 
         Returns:
-            Their ids, if the data has any.
+            The ids of those rows, if the data has ids.
         """
         if not 0 <= start <= stop <= len(self):
             raise IndexError(f"rows {start} to {stop} are not in a split of {len(self)}")
@@ -66,7 +66,7 @@ class Split:
         """Copy the preprocessed rows ``indices`` into ``x``, and their labels into ``y``.
 
         Returns:
-            Their ids, if the data has any.
+            The ids of those rows, if the data has ids.
 
         Raises:
             IndexError: An index is out of range.

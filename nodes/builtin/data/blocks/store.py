@@ -41,7 +41,7 @@ def checksum(content: bytes | mmap.mmap) -> str:
 
 
 class BlockStore:
-    """The blocks of one dataset in the cache, which keeps them while this object exists.
+    """The blocks of one dataset in the cache. They are not evicted while this object exists.
 
     No block is used before its checksum is verified. All methods are thread-safe.
 
@@ -53,7 +53,7 @@ class BlockStore:
     Attributes:
         digest: The content hash of the manifest.
         manifest: The manifest.
-        fetch: As above; it may be replaced.
+        fetch: The ``fetch`` argument. The caller may replace it.
 
     Raises:
         DataError: The manifest is invalid, or is not available.

@@ -47,7 +47,9 @@ class _Traits:
 def fit_steps(
     steps: Sequence[StepConfig], sources: Sequence[MediaFile], *, video: bool, normalize: bool
 ) -> ImageFormat:
-    """Fit the pipeline of a directory. Decoding and resizing are added if they are missing.
+    """Fit the preprocessing pipeline for a directory of images or videos.
+
+    Steps that decode and resize the files are added if they are missing.
 
     Args:
         steps: `data.pipeline`.

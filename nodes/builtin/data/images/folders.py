@@ -56,7 +56,8 @@ def find_classes(directory: Path, *, video: bool | None = None) -> dict[SplitNam
 
     Args:
         directory: The top directory.
-        video: Whether to look for videos instead of images; by default, whichever are more.
+        video: Whether to look for videos instead of images; by default, whichever kind of file is more
+            common.
 
     Raises:
         DataError: The directory is unreadable, or has no class subdirectories.

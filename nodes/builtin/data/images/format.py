@@ -105,10 +105,10 @@ class ImageFormat(Section):
         channels: 1 for grayscale, or 3 for RGB.
         background: The gray level behind transparent pixels.
         frames: The frames per video, or None for still images.
-        deep: Keep fractions of a gray level, as 16-bit and floating-point images have them.
+        deep: True to keep more than 8 bits per pixel, as 16-bit and floating-point images have.
         edits: What is done to each decoded image or frame, in order.
-        mean: The mean of each color channel, or one for all, on a scale of 0 to 1.
-        std: The standard deviations, likewise.
+        mean: The mean of each color channel, or a single mean for all channels, on a scale of 0 to 1.
+        std: The standard deviations, in the same form as ``mean``.
     """
 
     channels: Literal[1, 3]
@@ -191,8 +191,9 @@ class ImageFormat(Section):
         """Decode files in parallel.
 
         Returns:
-            The pixels [files, features] on a scale of 0 to 255, float32 if `deep` and otherwise
-            uint8; and what is wrong with each unusable file, by its index. Its row is zeros.
+            The pixels, and the problem with each unusable file by the file's index. The pixels have the
+            shape [files, features] and a scale of 0 to 255. They are float32 if `deep` is set, and
+            otherwise uint8. The row of an unusable file is all zeros.
 
         Raises:
             NotReady: Pillow or PyAV is not installed.

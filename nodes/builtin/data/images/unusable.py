@@ -21,7 +21,8 @@ def report_unusable(
         problems: The first unusable files, each with what is wrong with it.
         count: The number of unusable files.
         total: The number of all files.
-        skip: Whether `data.on_error` allows going on without them; None if it does not apply.
+        skip: Whether `data.on_error` allows skipping the unusable files; None if that setting does not
+            apply.
 
     Raises:
         DataError: Files may not be skipped, or none is usable.

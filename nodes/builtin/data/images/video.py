@@ -23,7 +23,8 @@ CONTAINERS = "mov,matroska,avi,mpeg,mpegts,mpegvideo,ogg,asf,flv,gif"
 def decode_video(source: MediaFile, frames: int) -> Iterator[Pixels]:
     """Yield the middle frame of each of ``frames`` equal parts of a video, upright, as RGB.
 
-    A video with fewer frames repeats some. One frame is in memory at a time.
+    A video with fewer than ``frames`` frames yields some frames more than once. One frame is in memory
+    at a time.
 
     Raises:
         UnreadableError: The video is missing, corrupt or too large, or has no frames.

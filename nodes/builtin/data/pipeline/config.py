@@ -105,7 +105,7 @@ Level = Annotated[float, Field(ge=0, le=1)]
 class StepConfig(Section):
     """One step of `data.pipeline`. Steps run in order, and each replaces the columns that it reads.
 
-    Whatever is not yet a feature after the last step gets the default steps for its type.
+    Any column that the last step has not yet turned into features gets the default steps for its type.
 
     Attributes:
         type: What the step does. For numbers: `"impute"`, `"log"`, `"clip"`, `"standardize"`,
@@ -149,7 +149,7 @@ class StepConfig(Section):
         channels: For `decode_image` and `decode_video`, 1 for grayscale or 3 for RGB. By default 3
             if a training file is in color.
         background: For `decode_image`, the gray level from 0 to 255 behind transparent pixels. By
-            default white, black or gray, whichever the training images stand out from.
+            default white, black or gray, whichever contrasts with the training images.
         frames: For `decode_video`, the number of evenly spaced frames. They are stacked as channels.
         size: For `resize` and `crop`, `[height, width]` in pixels, or the side of a square.
         mode: For `resize` to another aspect ratio: `"stretch"` the image, `"crop"` what sticks out,
@@ -158,7 +158,8 @@ class StepConfig(Section):
         direction: For `flip`, which mirrors every image. Random flips are in `data.augment`.
         mean: For `normalize`, the mean of each channel, with pixels from 0 to 1. By default that of
             the training images.
-        std: For `normalize`, the standard deviation of each channel, likewise.
+        std: For `normalize`, the standard deviation of each channel. By default that of the training
+            images.
 
     Examples:
         ```toml

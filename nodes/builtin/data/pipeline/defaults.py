@@ -54,14 +54,16 @@ It always reads the words and the pairs of words.
 
 @dataclass(frozen=True)
 class Defaults:
-    """Chooses the default steps for one dataset. The choice depends on its size, never on its labels.
+    """Chooses the default steps for one dataset. The choice never depends on the labels.
 
     Attributes:
-        rows: The number of training rows, of which the fitted rows may be a sample.
+        rows: The total number of training rows, even if the pipeline is fitted to only a sample of
+            them.
         numbers: The number of numeric columns, which share a budget of features.
-        categories: Likewise for categorical columns.
+        categories: The number of categorical columns, which also share a budget of features.
         scaling: `data.standardize`. Unless it is True, each number becomes exactly one feature.
-        sparse: `data.sparse`: make ids instead of vocabularies.
+        sparse: The value of `data.sparse`. If True, the steps make ids instead of building
+            vocabularies.
     """
 
     rows: int

@@ -78,7 +78,7 @@ AnyOperation = Annotated[
 
 @dataclass(frozen=True)
 class Column:
-    """A column of the schema between steps.
+    """The description of one column as it is between two steps of the pipeline.
 
     Attributes:
         kind: Its type.
@@ -137,8 +137,8 @@ class FittedPipeline(Section):
         inputs: The source columns that it reads, by name.
         stages: The fitted steps, in order.
         notes: What the user should know about the inferred steps, such as columns left out.
-        sparse: The model reads the dense features, and ids. Sparse features then become ids too: the
-            hashes of their names.
+        sparse: True if the model reads ids in addition to the dense features. Each sparse feature then
+            becomes an id too, which is the hash of the feature's name.
         dense_scale: The factor of the dense features, from `data.rescale_pixels`.
     """
 
@@ -313,10 +313,12 @@ class FittedPipeline(Section):
         Args:
             batch: Rows with the columns `inputs`, in any order; other columns are ignored.
             report: Collects counts of imputed, unseen and clipped values.
-            known_ids: If given, ``report`` also counts the cells none of whose ids are known.
+            known_ids: If given, ``report`` also counts the cells for which the model knows none of the
+                ids.
 
         Raises:
-            CellError: Cells cannot be read or transformed. It has the rows' indices in ``batch``.
+            CellError: Cells cannot be read or transformed. The error has the rows' indices in
+                ``batch``.
             DataError: A column is absent, or has an incompatible type.
         """
         report = ValueCounts() if report is None else report

@@ -78,13 +78,16 @@ def fit_pipeline(
     Args:
         steps: The explicit steps. Whatever they leave unencoded gets the default steps.
         sample: Training rows, or a uniform sample of them, without the label.
-        rows: The number of training rows, if ``sample`` has fewer. Many rows mean fewer features.
+        rows: The number of training rows, if ``sample`` has fewer. The default steps make fewer
+            features for a dataset with many rows.
         scaling: `data.standardize`, for numbers that no step scales.
-        formats: The result of `infer_formats` for all rows. By default ``sample`` decides.
-        sparse: Make ids for a sparse model, as an `ids` step also implies. None decides by the data.
+        formats: The result of `infer_formats` for all rows. By default the formats are inferred from
+            ``sample``.
+        sparse: True to make ids for a sparse model. An `ids` step implies True. If None, the choice is
+            made from the data.
 
     Raises:
-        DataError: A step names no column or one of another type, or no usable column remains.
+        DataError: A step matches no column, or a column of the wrong type, or no usable column remains.
     """
     fitter = _Fitter(sample, formats or {})
     stages = []

@@ -66,12 +66,13 @@ Unusable = Literal["empty", "constant", "identifier", "unsupported"]
 
 @dataclass(frozen=True)
 class InferredType:
-    """What a column holds.
+    """The result of inferring the type of one column of tabular data.
 
     Attributes:
-        input: How to read it; `input.kind` is its type.
-        unusable: Why the default pipeline leaves it out, if it does.
-        remark: What a user should know, as a predicate: "is empty in every row".
+        input: The settings for parsing the column's cells. `input.kind` is the inferred type.
+        unusable: The reason why the default pipeline leaves the column out, if it does.
+        remark: A note for the user, worded to follow the column's name, such as "is empty in every
+            row".
     """
 
     input: Input
@@ -93,8 +94,9 @@ def infer_formats(
     every row must be readable. `infer_column` then decides by the training rows what the values mean.
 
     A sample can miss the cells that decide a format. For example, if the sampled dates are all like
-    01/02/2024, a single 25/01/2024 elsewhere shows that the day comes first in every row. A column
-    with such misfits is therefore inferred again, from the sample and the misfits together.
+    01/02/2024, a single 25/01/2024 elsewhere shows that the day comes first in every row. A column with
+    cells that do not fit its format is therefore inferred again, from the sample and those cells
+    together.
 
     Args:
         sample: A uniform sample of the rows.
@@ -151,8 +153,9 @@ def infer_column(
 
     Args:
         name: The column's name.
-        array: The sample.
-        spelling: The column's entry in `infer_formats`. By default the sample decides that too.
+        array: The column's values in the sampled rows.
+        spelling: The column's format, as returned by `infer_formats`. By default it is inferred from
+            the sample.
     """
     array = with_numbers(array, spelling)
     kind = array.type

@@ -45,9 +45,10 @@ class Input(Section):
         decimal: The decimal separator if numbers are formatted, as in "$1,200.50".
         unit: A suffix that follows numbers, such as "kg".
         format: The `strptime` format of dates that are text.
-        path: For images, the file that a cell names, with `{}` for the cell. The caller replaces
-            cells by such paths, since only it knows where the data is.
-        numeric: The categories or ids were numbers in training, so "02134" is the same one as 2134.
+        path: For images, the file that a cell names, with `{}` for the cell. The caller replaces cells
+            by such paths, since only the caller knows where the data is.
+        numeric: True if the categories or ids were numbers in training, so that "02134" and 2134 are
+            the same value.
         invalid: Whether a cell of another type is an error or counts as missing.
     """
 

@@ -79,8 +79,8 @@ class Transform:
             x: Training features [rows, features].
             standardize: True scales to mean 0 and variance 1, "min_max" to the range 0 to 1. Either
                 maps constant features to 0.
-            constant_factor: The factor of those features. With 0, no later value reaches their
-                untrained weights.
+            constant_factor: The factor for features that are constant in ``x``. With 0, such a feature
+                is always 0, so a different value in later data cannot reach its untrained weights.
         """
         if not standardize:
             return cls()

@@ -43,8 +43,8 @@ def with_ids(inferred: InferredType, array: pa.Array | pa.ChunkedArray, rows: in
     """Return a column's type for a sparse model, which reads more columns as ids than a dense model.
 
     Args:
-        inferred: Its type for a dense model.
-        array: Its sample.
+        inferred: The column's type for a dense model.
+        array: The column's values in the sampled rows.
         rows: The number of training rows.
     """
     name, array = inferred.input.name, inputs.plain_array(array)
@@ -65,7 +65,8 @@ def _repeats(sample: Strings, rows: int) -> bool:
     For example, the users in a long log repeat, even if most occur only once in the sample. Row ids do
     not.
 
-    By Good (1953), a value that a sample has once is expected 2 n₂ / n₁ times in another of its size.
+    By Good (1953), a value that occurs once in a sample is expected to occur 2 n₂ / n₁ times in another
+    sample of the same size. Here n₁ and n₂ are the numbers of values that occur once and twice.
     """
     counts = _counts(sample)
     once, twice = np.count_nonzero(counts == 1), np.count_nonzero(counts == 2)
@@ -79,7 +80,10 @@ def _counts(values: Strings) -> np.typing.NDArray[np.intp]:
 
 
 def needs_sparse(columns: Sequence[tuple[Kind, Value]], rows: int) -> bool:
-    """Return True if the vocabularies of a dense model would lose much of the data, or it is text.
+    """Return True if the data should be trained with a sparse model.
+
+    That is the case for text, and if the bounded vocabularies of a dense model would lose much of the
+    data.
 
     Args:
         columns: The type and the sample of each column that a model would read.

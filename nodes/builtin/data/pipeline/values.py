@@ -81,12 +81,12 @@ class Strings:
 
 @dataclass(frozen=True, eq=False)
 class Tokens:
-    """Any number of strings per row.
+    """A column in which each row has any number of strings, called tokens.
 
     Attributes:
         row_count: The number of rows.
         rows: [tokens] the row of each token, in any order.
-        strings: The tokens; none is missing.
+        strings: The text of each token. No token is null.
     """
 
     row_count: int
@@ -100,8 +100,9 @@ class Ragged:
 
     Attributes:
         indptr: [rows + 1] where each row's entries begin.
-        indices: [entries]; for a list, the positions in it.
-        values: [entries].
+        indices: [entries] the index of each entry. In a column of lists, it is the entry's position in
+            its list.
+        values: [entries] the value of each entry.
     """
 
     indptr: Ints
@@ -153,7 +154,7 @@ class Images:
 
     Attributes:
         sources: [rows] a path, a file's content, or None if it is missing.
-        format: The steps so far; None before the first.
+        format: The image steps that the pipeline has applied so far; None before the first step.
     """
 
     sources: list[str | bytes | None]
@@ -180,7 +181,8 @@ class CellError(DataError):
 
     Attributes:
         column: The column's name.
-        rows: The indices of all such rows in the batch, ascending. The message is about the first.
+        rows: The indices of all such rows in the batch, ascending. The message describes the first of
+            these rows.
     """
 
     def __init__(self, column: str, rows: Ints, problem: str) -> None:
@@ -220,8 +222,9 @@ class ValueCounts:
 
     Attributes:
         strict: Raise `CellError` for invalid cells. Otherwise they count as missing.
-        counts: The number of rows, by event and column.
-        examples: The first such value, by event and column.
+        counts: The number of affected rows, for each column and each kind of event, such as an imputed
+            value.
+        examples: The first affected value, with the same keys as ``counts``.
     """
 
     strict: bool = True

@@ -45,13 +45,14 @@ def load_prepared(
 
     Args:
         config: The settings, which are part of the cache key.
-        identify: Returns a JSON value that changes whenever anything else that ``prepare`` reads
-            does. It returns None if it cannot tell; the source is then always prepared.
+        identify: Returns a JSON value that changes whenever the inputs of ``prepare`` other than
+            ``config`` change. It returns None if it cannot detect changes; the source is then always
+            prepared.
         prepare: Reads the source, and writes it with a `BlockWriter`.
         directories: Filled by ``prepare`` with the directories of further files that it read, such
             as the images that tabular data names. A change in them invalidates the cached dataset too.
-        choose_sparse: ``prepare`` decides `data.sparse`. The dataset is then also stored for that
-            setting, which the run's recipe will have.
+        choose_sparse: True if ``prepare`` chooses the value of `data.sparse`. The dataset is then also
+            cached under the chosen value, which the run's recipe will have.
 
     Raises:
         DataError: The source is invalid, or changed while it was read.

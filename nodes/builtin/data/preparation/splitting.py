@@ -26,9 +26,10 @@ Counts = Sequence[int] | npt.NDArray[np.integer]
 class Splitter:
     """Assigns each row of a stream to a split, in memory that does not grow with the rows.
 
-    `data.test` of each class is held out, and then `data.validation` of the rest. Each class keeps
-    a training row. The result depends on `data.split_seed` and on the sequence of the labels, but
-    not on the batches; use a new splitter for each pass over the rows.
+    The fraction `data.test` of each class is held out for testing, and then the fraction
+    `data.validation` of the rest for validation. Each class keeps at least one training row. The result
+    depends on `data.split_seed` and on the sequence of the labels, but not on the batches; use a new
+    splitter for each pass over the rows.
 
     Args:
         name: The dataset's name, for messages.
@@ -71,7 +72,7 @@ class Splitter:
         """Return `TRAIN`, `VALIDATION` or `TEST` for each of the next rows.
 
         Args:
-            labels: Their class indices [rows], or their number in a regression.
+            labels: The class index of each row. In a regression, pass the number of rows instead.
 
         Raises:
             ValueError: A class has more rows than ``counts`` said.

@@ -70,7 +70,8 @@ class BlockWriter:
 
     Args:
         name: The dataset's name, for messages.
-        config: The writer applies `shift_augmentation`, `reconstruct` and `standardize_target`.
+        config: A recipe's `data` section, of which the writer applies `shift_augmentation`,
+            `reconstruct` and `standardize_target`.
         schema: The description of the examples. The writer fits its `target`. Its `transform`
             is applied per minibatch, and only to features of an integer type.
 
@@ -128,7 +129,7 @@ class BlockWriter:
         """Add examples in the background. The arrays must not be changed afterward.
 
         Args:
-            split: The split of all rows, or that of each row, as from `Splitter.assign`.
+            split: One split for all rows, or the split of each row as returned by `Splitter.assign`.
             x: The features; their type and their widths are the same in every call.
             y: Class indices [rows], or regression targets [rows, outputs] in their original units.
         """

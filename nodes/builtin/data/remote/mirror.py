@@ -29,13 +29,15 @@ _WILDCARD = re.compile(r"[*?\[]")
 
 
 class Mirror:
-    """The objects that a URL names now: one object, those under a prefix, or those of a glob.
+    """Downloads the objects that a URL currently names into the local cache.
+
+    The URL may name one object, all objects under a prefix, or all objects that match a glob pattern.
 
     Attributes:
-        identity: A hash that changes with any of them.
+        identity: A hash that changes whenever any of the objects changes.
 
     Raises:
-        UserError: There are none, or access is denied.
+        UserError: The URL names no objects, or access is denied.
         NotReady: The store is unreachable, or obstore is not installed.
     """
 

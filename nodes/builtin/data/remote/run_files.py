@@ -16,7 +16,7 @@ def local_run_file(url: ObjectUrl) -> Iterator[Path]:
     """Yield a local copy of an object.
 
     Raises:
-        UserError: It is missing, or access is denied.
+        UserError: The object is missing, or access is denied.
         NotReady: The store is unreachable, or the disk is full.
     """
     if Bucket(url.bucket).head(url.key) is None:

@@ -2,8 +2,8 @@
 
     LOCATION/MANIFEST_HASH/HASH    the manifest and each block, named by its content hash
 
-It only saves the driver's bandwidth. Nothing in it is trusted, and if it fails, the driver serves
-the blocks.
+The shared cache only saves the driver's bandwidth. Everything that is read from it is verified, and if
+a read fails, the driver serves the blocks.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class SharedCache:
 
         Raises:
             UserError: The location is invalid, or access is denied.
-            NotReady: It is unreachable or full, or obstore is not installed.
+            NotReady: The location is unreachable or full, or obstore is not installed.
         """
         try:
             present = self._sizes()
@@ -69,10 +69,10 @@ class SharedCache:
             raise NotReady(f"{self._location}: {error.strerror or error}") from None
 
     def fetch(self, digest: str, on_progress: Callable[[int], None]) -> bytes | None:
-        """Return the verified manifest or block; None if it is not available here.
+        """Read and verify a manifest or block, or return None if the shared cache cannot provide it.
 
         Args:
-            digest: Its content hash.
+            digest: The content hash of the manifest or block.
             on_progress: Called with the size of each piece that arrives.
         """
         if time.monotonic() < self._failed_at + RETRY_AFTER:

@@ -40,7 +40,8 @@ def inherit_pipeline(
         The pipeline, and lines that tell the user what happened to which column.
 
     Raises:
-        DataError: Only one of the two is for a sparse model, and their columns cannot be combined.
+        DataError: Only one of the two pipelines is for a sparse model, and their columns cannot be
+            combined.
     """
     old, new = _by_column(base), _by_column(fresh)
     known = [name for name in sample.column_names if name in old]

@@ -21,7 +21,9 @@ ArrowRows = TypeVar("ArrowRows", pa.RecordBatch, pa.Table)
 
 @dataclass(frozen=True)
 class ImagePaths:
-    """Resolves the relative paths in tabular data: against its directory, or else the current one.
+    """Resolves the relative image paths in tabular data.
+
+    A path is resolved against the data's directory, or else against the current directory.
 
     Attributes:
         source: The data's file, folder of parts or pattern; None for a data frame.

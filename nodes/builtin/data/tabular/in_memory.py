@@ -39,8 +39,9 @@ Arrow's map arrays have 32-bit offsets, so a large matrix does not fit into a si
 def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     """Transpose an array or a list of rows to a dict of named columns.
 
-    A row has the training data's columns in order, without the label: all, or only those in use.
-    A dict, or a single `pandas.Series`, has them by name.
+    A row has the training data's columns in their original order, without the label. It may have all of
+    them, or only the columns that the model uses. A row that is a dict or a `pandas.Series` has its
+    columns by name.
 
     Raises:
         DataError: ``rows`` is not a list of rows, or a row has the wrong length.
@@ -128,7 +129,8 @@ def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, 
     Args:
         x: The features.
         y: One label per row, or regression targets [rows, targets].
-        label: The name for the column; by default that of ``y``, if it has one that is not taken.
+        label: The name for the column; by default the name of ``y``, if ``y`` has a name that is not
+            already a column of ``x``.
 
     Raises:
         DataError: The lengths differ.

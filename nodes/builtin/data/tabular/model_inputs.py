@@ -58,12 +58,13 @@ def read_as_trained(
 ) -> Iterator[ModelInputs]:
     """Parse tabular data, and provide its rows as a model's preprocessed inputs.
 
-    After the last chunk, it prints what was imputed, clipped, not recognized or left out.
+    After the last chunk, this function prints what was imputed, clipped, not recognized or left out.
 
     Args:
         source: The data, not yet parsed.
-        schema: The model's schema. A model of arrays takes a column of numbers per feature.
-        options: How to read the rows. Their `sql` is already part of ``source``.
+        schema: The model's schema. A model that was trained on arrays takes one numeric column per
+            feature.
+        options: How to read the rows. Any `sql` query has already been applied to ``source``.
         paths: Finds the images that the data names.
 
     Raises:

@@ -23,8 +23,9 @@ def open_files(
         path: A file, optionally compressed; a glob pattern; or a folder of parts.
         options: How to read it. Its `data.sql` is not used, so that a recipe from a model file
             never runs a query.
-        kind: The format. By default the suffix tells, or else ``options.config``.
-        sql: A query over the data, which it calls ``data``. It can name other files by their
+        kind: The format. By default it is inferred from the suffix, or else taken from
+            ``options.config``.
+        sql: A query that reads the data under the table name ``data``. It can name other files by their
             paths, relative to the data's directory or else to the current one.
 
     Raises:

@@ -61,7 +61,7 @@ class Chunk:
 
     Attributes:
         batch: The rows.
-        positions: The index [rows] of each in the data.
+        positions: The index of each row in the whole data, [rows].
     """
 
     batch: pa.RecordBatch
@@ -83,8 +83,9 @@ class RowReader:
         features: The feature columns, to which `data.missing` applies.
         inputs: How those columns are read, as far as that is known. Among numbers and dates, "NA"
             and the like are missing values too.
-        target: The label column. Without one, every row needs a result, so none is left out.
-        config: The policies.
+        target: The label column. Without a label column, every row needs a prediction, so no row is
+            left out.
+        config: A recipe's `data` section, which supplies `missing` and `on_error`.
     """
 
     def __init__(
@@ -121,7 +122,7 @@ class RowReader:
             dense_width: The number of dense features that a row will become.
 
         Raises:
-            DataError: A value is missing, and the policies do not allow that.
+            DataError: A value is missing, and `data.missing` and `data.on_error` do not allow that.
         """
         start = 0
         for batch in self._data.batches():

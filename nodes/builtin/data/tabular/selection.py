@@ -84,12 +84,13 @@ def match_columns(
 ) -> tuple[list[str], str | None]:
     """Find a model's input columns and the label column in tabular data.
 
-    Columns are matched by name, and unknown ones are listed. If the model or the data has no
-    column names, they are matched by their position in the training data.
+    Columns are matched by name, and the columns that the model does not know are listed for the user.
+    If the model or the data has no column names, they are matched by their position in the training
+    data.
 
     Args:
         data: The rows and their column names.
-        known: The training data.
+        known: The schema of the data that the model was trained on.
         label: The label column, if it is not where it was in training.
 
     Returns:

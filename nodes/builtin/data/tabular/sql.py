@@ -34,17 +34,17 @@ _FILE_ADVICE = f"read the table {MAIN_TABLE}, and other files by name, as in JOI
 
 
 class Query:
-    """The `Origin` and only `PartReader` of a query's result.
+    """Reads the result of an SQL query as tabular data; implements `Origin` and `PartReader`.
 
-    The query has no access to files or the network: the tables that it names are parsed like any
-    other, and handed to it. It runs on one thread with a fixed seed, because the order of rows and
-    the rounding of sums would otherwise vary.
+    The query has no access to files or the network. The files that it names are parsed like any other
+    tabular data, and then passed to the query as tables. It runs on one thread with a fixed seed,
+    because the order of rows and the rounding of sums would otherwise vary.
 
     Args:
         sql: One SELECT statement, in DuckDB's dialect.
         main: The rows that the query reads under the name ``data``.
         open_file: Opens a file that the query names by a quoted path.
-        options: The scratch directory.
+        options: Supplies the directory for temporary files.
 
     Raises:
         DataError: The query is invalid or not reproducible, or names a missing file.

@@ -23,11 +23,12 @@ from paramserver.base import Doubles
 
 @dataclass(frozen=True)
 class LabelSummary:
-    """The data's label column, as far as its first rows show.
+    """A summary of the data's label column, based on its first rows.
 
     Attributes:
-        key: Its value for `data.label`: its name, or its index if the file has no header.
-        description: "column 'name'" or "column N".
+        key: The value of `data.label` that selects the column. It is the column's name, or its index if
+            the file has no header.
+        description: The column's name in messages, either "column 'name'" or "column N".
         numbers: Its distinct values if they are numbers, else None.
     """
 
@@ -43,8 +44,9 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     many more values later. The whole column is then read.
 
     Args:
-        config: The `data` section so far.
-        strict: Reject text that is nearly numbers, such as "$1,200" or a single "90+".
+        config: The `data` section, with the keys that are known so far.
+        strict: True to reject a text column that is almost numeric, such as one with values like
+            "$1,200", or with a single "90+" among numbers.
 
     Raises:
         DataError: The data is unreadable, has no such column, or fails ``strict``.

@@ -52,8 +52,9 @@ async def download_run(runs: StoredRuns, run: str, directory: Path) -> RunState:
     """Copy a run's files into ``directory``, and point the paths in its result at those copies.
 
     Raises:
-        UserError: The directory has other files, or training that the cluster's copy lacks.
-        NotReady: It cannot be written, or the storage is unreachable.
+        UserError: The directory has unrelated files, or holds a run that has trained further than the
+            cluster's copy.
+        NotReady: The directory cannot be written, or the storage is unreachable.
     """
     check_directory(directory, run)
     own = belongs_to(directory, run)

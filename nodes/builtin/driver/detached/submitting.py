@@ -76,7 +76,8 @@ async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
 async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]:
     """Store a run in the cluster, so that the cluster can continue it if this process dies.
 
-    ``peer`` is this process's peer, which drives the run. A cluster without storage is left alone.
+    ``peer`` is this process's peer, which drives the run. Nothing is stored if the cluster has no
+    storage.
 
     Raises:
         UserError: The cluster is already training a run of this name, or has trained it further.

@@ -31,9 +31,9 @@ Connect = Callable[[Plan[RecipeTask], RunPage], AbstractAsyncContextManager[Peer
 class SuccessorSession(TrainingSession):
     """Continues a run from its state in the cluster, or else from the last checkpoint.
 
-    The recipe comes from another machine. It describes the model and its training, and nothing else:
-    none of its paths is opened, and its sections on clusters, cluster managers and trackers select
-    nothing.
+    The recipe comes from another machine. It is therefore used only to describe the model and its
+    training. None of its paths is opened, and its sections on clusters, cluster managers and trackers
+    are ignored.
 
     Args:
         result: Updated as the run progresses.
@@ -76,7 +76,7 @@ class SuccessorSession(TrainingSession):
             log: The run's checkpoints, if they are not in its directory.
 
         Raises:
-            UserError: The model, the weights or the checkpoint do not fit.
+            UserError: The model, the weights or the checkpoint do not match each other.
         """
         run, directory = self.result.run, self.directory
         task = RecipeTask(recipe, dataset)

@@ -15,9 +15,10 @@ MAX_COLLECT_ROUNDS = 4
 
 
 class Batcher:
-    """Runs a predictor on one thread, so that the event loop stays responsive. Uses no timer.
+    """Batches prediction requests and computes them on one thread, off the event loop.
 
-    The callers bound the number of waiting requests.
+    No timer delays a batch to wait for more requests. The callers must limit the number of waiting
+    requests.
 
     Args:
         predictor: Computes the batches.

@@ -33,15 +33,17 @@ _INTEGERS = (int, type(None))
 
 
 class Predictor:
-    """Computes what `TrainedModel.predict` does; no request affects the result of another.
+    """Computes the same predictions as `TrainedModel.predict` for a batch of requests.
+
+    No request affects the result of another.
 
     Args:
         trained: The model.
         forward: Its forward pass on a device; None for NumPy.
 
     Attributes:
-        max_rows: The most rows of one request.
-        batch_rows: The most rows for which batching is worthwhile.
+        max_rows: The maximum number of rows in one request.
+        batch_rows: The largest number of rows for which batching is worthwhile.
 
     Raises:
         ModelError: The model cannot be served.

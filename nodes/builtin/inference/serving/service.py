@@ -71,7 +71,7 @@ class PredictionService:
 
     @contextlib.asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[str]:
-        """Serve inside the context, and finish the pending requests after it.
+        """Serve requests while the context is open, and finish the pending requests when it exits.
 
         Yields:
             The bound ``host:port``.

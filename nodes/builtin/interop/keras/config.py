@@ -61,7 +61,8 @@ class KerasLayer:
         kind: The class name.
         name: The layer's name.
         options: Its configuration, without nested layers.
-        layers: A model's layers; a wrapper's layer; or the two directions of `Bidirectional`.
+        layers: The nested layers, which are a model's layers, a wrapper's inner layer, or the two
+            directions of `Bidirectional`.
         calls: Its applications in the enclosing Functional model.
         weights: Its own weights, in Keras's order.
     """

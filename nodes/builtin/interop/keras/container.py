@@ -44,7 +44,8 @@ class KerasFile(NamedTuple):
     Attributes:
         version: The version of Keras that wrote it.
         theano: True if it was written with the Theano backend, which flips convolution kernels.
-        archive: True for `.keras`, which names weights by the layer's class; `.h5` uses its name.
+        archive: True for a `.keras` file, which stores weights under the layer's class name. An `.h5`
+            file stores them under the layer's own name.
         model: The model's configuration.
         training: The arguments of `compile`, or None.
         weights: The model's weights, without the optimizer's.
@@ -59,7 +60,7 @@ class KerasFile(NamedTuple):
 
 
 def read_isolated(path: Path) -> KerasFile:
-    """Return the result of `read`, from a child process.
+    """Call `read` in a child process, and return its result.
 
     Raises:
         ModelError: The file is missing, corrupt, unsafe, or not a Keras model.

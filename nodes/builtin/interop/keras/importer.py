@@ -38,7 +38,7 @@ class Imported(NamedTuple):
 
     Attributes:
         model: The architecture.
-        schema: Its inputs, which are not preprocessed, and its outputs.
+        schema: The description of the model's inputs and outputs. It has no preprocessing.
         weights: float32 [model.size].
         recipe: A recipe document that lacks only `data.path` and `model.weights`.
         notes: How the model differs from the Keras model.

@@ -61,16 +61,16 @@ class Tensor:
 
 @dataclass
 class Network:
-    """The layers of a model, or of a time-distributed block.
+    """Collects the converted layers and weights of a Keras model, or of a time-distributed block.
 
     Attributes:
         version: The major version of Keras.
-        theano: Whether the weights are Theano's.
-        notes: What the user should know about the result.
+        theano: Whether the weights were trained with the Theano backend.
+        notes: Messages for the user about how the converted model differs from the Keras model.
         fixed_batch: Whether the Keras model has a fixed batch size.
         layers: The configuration of each layer, by name.
         weights: The weights, by `<layer>.<weight>`.
-        reserved: The names of the inputs.
+        reserved: The names of the inputs, which no layer may use.
         scope: The Keras layer being converted, after which new layers are named.
         frozen: Whether that layer is not trainable.
         inference: Whether that layer is called with `training=False`.

@@ -96,13 +96,13 @@ OPTIONS: dict[str, Options] = {
 
 
 def check_supported(model: KerasLayer) -> list[str]:
-    """Check all layers and options.
+    """Check that all layers and options of a Keras model can be converted.
 
     Returns:
-        Notes on what affects only training, and is not carried over.
+        A note for each Keras option that is not converted because it affects only training.
 
     Raises:
-        ModelError: Something is not supported. The message lists all of it.
+        ModelError: Something is not supported. The message lists everything that is unsupported.
     """
     problems: dict[str, list[str]] = {}
     dropped: dict[str, list[str]] = {}

@@ -73,7 +73,7 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Mod
     Args:
         net: The network.
         y: The output.
-        given: Its loss in Keras.
+        given: The loss that the Keras model was compiled with for this output.
         alone: Whether it is the only output. Only then can the model be a classifier.
     """
     wanted = _LOSSES.get(given.name.lower().replace("_", ""))

@@ -37,14 +37,14 @@ from paramserver_kernels.ops.max_norm import max_norm_reference
 def add_network(
     g: OnnxGraph, model: Model, weights: Floats, x: Tensor, shape: Shape
 ) -> list[Tensor]:
-    """Add a model's layers.
+    """Add a model's layers to an ONNX graph.
 
     Args:
         g: The graph.
         model: The model.
         weights: float32 [model.size].
         x: Its preprocessed input, float32 [batch, *shape].
-        shape: Any shape with the model's number of features.
+        shape: The shape of one example in ``x``. Its product must be the model's number of features.
 
     Returns:
         The output of each head, [batch, *head.source.shape].

@@ -69,9 +69,9 @@ class OutputParams(HasPredictionCol, HasProbabilityCol, HasRawPredictionCol):
 class SparkModel(Model, OutputParams, MLReadable, MLWritable):
     """A trained model as a stage of a Spark ML pipeline.
 
-    `transform` appends the columns ``predictionCol`` and, in a classification, ``probabilityCol``
-    and ``rawPredictionCol`` (the log-probabilities). An empty name omits a column. `save` writes a
-    directory that `SparkModel.load` reads, and `paramserver.load` too, without Spark.
+    `transform` appends the columns ``predictionCol`` and, in a classification, ``probabilityCol`` and
+    ``rawPredictionCol`` (the log-probabilities). An empty name omits a column. `save` writes a
+    directory that `SparkModel.load` reads. `paramserver.load` can also read it, without Spark.
 
     The rows of sparse layers are never loaded: each executor gets the model file, and maps it.
 
@@ -84,7 +84,7 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
         result: The metrics and the history of its run, if it comes from ``fit``.
 
     Raises:
-        ModelError: The file is invalid, or is not a model of such data.
+        ModelError: The file is invalid, or the model was not trained on tabular data with column names.
     """
 
     def __init__(self, path: str | Path, **params: str) -> None:

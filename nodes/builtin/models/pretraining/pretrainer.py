@@ -88,7 +88,7 @@ class Pretrainer:
             weights: The current weights.
             gradient: Receives the gradient, summed over the rows.
             stats: [heads, 2]; row 0 receives `StepContext.stats`, and the other rows are zeroed.
-            share: The microbatch's position within its step.
+            share: Identifies which microbatch of its step this is.
         """
         stage = self._stages[index]
         fill(self._engine, gradient.flat, 0.0)

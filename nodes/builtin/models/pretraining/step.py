@@ -38,7 +38,7 @@ class StepContext:
             log pseudo-likelihood, which is 0 except for binary RBMs.
         rng_state: The random state for the minibatch's examples.
         chain_rng_state: The random state for the persistent chains.
-        share: The microbatch's position within its step.
+        share: Identifies which microbatch of its step this is.
     """
 
     x: Array

@@ -27,7 +27,7 @@ class SolverState:
     Attributes:
         values: The result of `nodes.builtin.solvers.solver.Solver.save`; None between two minibatches.
         vectors: The solver's vectors by name, each of shape [table size].
-        passes: Passes spent on earlier minibatches.
+        passes: The number of passes that the solver spent on earlier minibatches.
         found: The best objective so far.
     """
 

@@ -61,13 +61,17 @@ def _as_strings(value: Strings | Doubles) -> Strings:
 
 
 class OneHot(Operation):
-    """One 0/1 feature per category; a row of tokens has a 1 for each of them.
+    """Encodes a column as one 0/1 feature per category.
+
+    In a column of tokens, a row has a 1 for each token that it contains.
 
     Attributes:
         categories: The categories with a feature of their own.
-        other: Rare and unseen categories share the feature `OUTPUT:other`. It exists only if training
-            rows had rare categories, since it would otherwise have untrained weights.
-        missing: Likewise, missing values have the feature `OUTPUT:missing`.
+        other: True if rare and unseen categories share the feature `OUTPUT:other`. That feature exists
+            only if the training rows had rare categories, since its weights would otherwise be
+            untrained.
+        missing: True if missing values have the feature `OUTPUT:missing`. That feature exists only if
+            the training rows had missing values.
     """
 
     accepts = ("category", "tokens", "number", "text")

@@ -19,14 +19,18 @@ from paramserver.base import Doubles
 
 
 class MakeIds(Operation):
-    """Gives every value an id, without a vocabulary: its integer or its hash, plus an offset.
+    """Converts every value to an id, without a vocabulary.
+
+    The id is the value itself if that is an integer, and otherwise its hash, plus the column's offset.
 
     Tokens keep their order and their repeats. A missing category has an id of its own.
 
     Attributes:
-        offset: Keeps the ids of different columns apart; sums wrap around. It is the hash of the
-            output's name, or 0 for `SPARSE_COLUMN`, so that the ids of LIBSVM rows are their indices.
-        scale: What is done to the entries' values, which are 1 except in sparse rows.
+        offset: The number that is added to each id, with wraparound, to keep the ids of different
+            columns apart. It is the hash of the output's name, or 0 for `SPARSE_COLUMN`, so that the
+            ids of LIBSVM rows are their indices.
+        scale: How the value that goes with each id is scaled. That value is 1, unless the column
+            consists of sparse rows.
     """
 
     accepts = ("category", "id", "tokens", "sparse", "number")

@@ -11,14 +11,14 @@ from paramserver.config import Section
 
 
 class Operation(Section):
-    """A step fitted to one column. Its fields are all that it learned, and are stored as JSON.
+    """A step fitted to one column. Its fields hold everything that it learned, stored as JSON.
 
     Fields come from model files, so a subclass validates whatever `apply` relies on.
 
     Attributes:
         column: The column that it reads.
-        output: The name of its result, or the prefix of several. If this equals ``column``, the
-            result replaces the column.
+        output: The name of its result, or the prefix of the names if it has several results. If this
+            equals ``column``, the result replaces the column.
     """
 
     accepts: ClassVar[tuple[Kind, ...]]

@@ -112,9 +112,9 @@ class SelectSparse(Operation):
 
     Attributes:
         indices: The indices with a sparse feature, ascending.
-        factors: The factor of each.
-        unpacked: Indices with a measurement in most rows. They become the number columns
-            `OUTPUT:INDEX`, since such values need centering.
+        factors: The scaling factor for each of ``indices``.
+        unpacked: The indices that have a numeric measurement in most rows. They become the number
+            columns `OUTPUT:INDEX`, since such values need centering.
     """
 
     accepts = ("sparse",)

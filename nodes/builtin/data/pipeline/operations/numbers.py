@@ -38,9 +38,6 @@ def present(values: Doubles, column: str) -> Doubles:
 
     Raises:
         DataError: All values are missing.
-
-    Raises:
-        DataError: There are none.
     """
     missing = np.isnan(values)
     kept = values[~missing] if missing.any() else values

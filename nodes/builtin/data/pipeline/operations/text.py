@@ -126,7 +126,7 @@ class TfIdf(Operation):
     This is scikit-learn's `TfidfTransformer` with ``sublinear_tf=True``.
 
     Attributes:
-        vocabulary: The tokens with a feature; others are ignored.
+        vocabulary: The tokens that have a feature. All other tokens are ignored.
         frequencies: The number of training rows with each token.
         documents: The number of training rows.
     """

@@ -167,7 +167,7 @@ def parse_booleans(cells: pa.Array) -> pa.Array:
 
 
 def parse_dates(cells: pa.Array, day: str) -> pa.Array:
-    """Parse stripped strings as timestamps, with nulls for all others.
+    """Parse stripped strings as timestamps, with null for each string that is not a date.
 
     Args:
         cells: Dates, each with an optional time of day. A time with an offset is converted to UTC.

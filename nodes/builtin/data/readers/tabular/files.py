@@ -43,7 +43,8 @@ class Files:
     Args:
         path: A file, a glob pattern or a folder.
         options: How to read the files.
-        kind: Their format. By default each file's suffix tells, or else `data.source`.
+        kind: Their format. By default it is inferred from each file's suffix, or else taken from
+            `data.source`.
 
     Raises:
         DataError: There is no such file.

@@ -16,13 +16,15 @@ from nodes.errors import DataError
 
 
 class Frame:
-    """The `Origin` and only `PartReader` of a data frame. A pandas index is ignored.
+    """Reads an in-memory data frame as tabular data. A pandas index is ignored.
+
+    A data frame has only one part, so this class implements both `Origin` and `PartReader`.
 
     Args:
         data: A data frame, an object that exports an Arrow stream, or a mapping from names to
             columns. In a mapping, a scalar is a column with one row.
-        name: What messages call it.
-        flatten: Make a column of each field of an object.
+        name: The data's name in messages to the user.
+        flatten: True to turn each field of a nested object into a column of its own.
 
     Attributes:
         arrow: The columns in Arrow's format.

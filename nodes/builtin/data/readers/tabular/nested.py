@@ -63,10 +63,11 @@ def find_leaves(
     """Return the data's columns by name.
 
     Args:
-        location: What messages call the data.
+        location: The data's name in messages to the user.
         columns: Its top-level columns.
         flatten: Replace each object by its fields.
-        fields: Returns the fields of a type, or none if it is not an object.
+        fields: Returns the fields of a column type. The result is empty if the type is not a nested
+            object.
 
     Raises:
         DataError: A column and a field have the same name.

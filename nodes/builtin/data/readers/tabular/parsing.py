@@ -49,8 +49,9 @@ class ParsedRows:
     NaN are null.
 
     Args:
-        name: What messages call the data.
-        parts: The parts in order. An error stands for a file that could not be opened.
+        name: The data's name in messages to the user.
+        parts: The reader of each part, in order. A file that could not be opened is represented by its
+            error.
         selection: The columns, and how to read them.
         options: The error policy, the scratch directory and the progress callback.
 
@@ -60,7 +61,8 @@ class ParsedRows:
 
     Raises:
         DataError: Columns have unsupported types.
-        MixedTypes: The pass must be repeated with `Selection.exact`.
+        MixedTypes: A column was read as numbers in some batches and as text in others, so the caller
+            must parse the data again with `Selection.exact`.
     """
 
     def __init__(

@@ -24,13 +24,15 @@ class ReadOptions:
     Attributes:
         config: The format keys (`header`, `delimiter`, `decimal`, `encoding`) and `on_error`.
         expected: A model's column names. A first line that has all of them is a header.
-        inference: The file is for a trained model, and may differ from ``config`` in its delimiter
-            and encoding.
-        keep_empty_rows: A CSV row such as ",," has missing values, unless only such rows follow.
+        inference: True if the file is input for a trained model. It may then differ from ``config`` in
+            its delimiter and encoding.
+        keep_empty_rows: True to keep a CSV row such as ",," as a row of missing values. Such rows at
+            the end of the file are still dropped.
         scratch: The directory for temporary files, which can be as large as the data. By default
             the system's.
         progress: Called with the number of rows parsed so far.
-        flatten: Make a column of each field of an object. A query reads objects whole instead.
+        flatten: True to turn each field of a nested object into a column of its own. It is False for a
+            query, which reads whole objects.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -68,7 +70,7 @@ class PartReader(Protocol):
             exact: The columns whose strings must be kept. Others may be parsed as float64.
 
         Raises:
-            DataError: The rest cannot be read.
+            DataError: The rest of the part cannot be read.
         """
 
     def locate(self, row: int) -> str:

@@ -43,14 +43,15 @@ class Origin(Protocol):
 class TabularData:
     """Tabular data from files, a data frame or a query.
 
-    Opening it is cheap: `name` and `files` cost no parsing, and `names` little. `parse` reads the rows.
+    Opening it is cheap. `name` and `files` need no parsing, and `names` needs only a little. `parse`
+    reads the rows.
 
     Args:
-        origin: The rows.
+        origin: The source of the rows.
         options: How to read them.
 
     Attributes:
-        name: What messages call the data, such as its path.
+        name: The data's name in messages to the user, such as its path.
         files: The files on which the rows depend, including those that a query names.
     """
 

@@ -90,7 +90,8 @@ def convert_batch(batch: pa.RecordBatch, sparse: Mapping[str, bool]) -> Iterator
 def stream_frame(frame: Any) -> Iterator[pa.RecordBatch]:
     """Yield a DataFrame's rows in the order of its partitions, in bounded memory.
 
-    The first vector of a column decides whether all become lists, or maps if it is long and sparse.
+    The first vector of a column determines the column's type. If that vector is long and sparse, all
+    vectors become maps from index to value. Otherwise they become lists.
 
     Raises:
         DataError: The DataFrame is invalid, or Spark failed to compute it.

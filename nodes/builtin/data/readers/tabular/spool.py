@@ -15,7 +15,9 @@ MEMORY_BYTES = 16 << 20
 
 
 class Spool:
-    """A sequence of batches, whose schemas may differ but have no dictionary types.
+    """A temporary file that holds a sequence of Arrow batches.
+
+    The schemas of the batches may differ, but must have no dictionary types.
 
     The file has no name, so that it disappears even if the process is killed.
 

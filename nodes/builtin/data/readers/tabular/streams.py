@@ -16,13 +16,13 @@ from nodes.errors import DataError
 def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") -> Iterator[pa.Table]:
     """Yield a stream's rows in order, as frames with one schema and of about `BATCH_BYTES`.
 
-    A producer may infer types batch by batch, so that a column is all null in one, integer in the
+    A producer may infer types batch by batch, so that a column is all null in one batch, integer in the
     next and float in a third. The stream is therefore spooled to disk until its types are known.
 
     Args:
         stream: Arrow batches, or anything else that `Frame` accepts. It is read once.
         scratch: The directory for the temporary file.
-        name: What messages call the stream.
+        name: The stream's name in messages to the user.
 
     Raises:
         DataError: An item is not a data frame, the types of a column conflict, or there are no rows.

@@ -47,7 +47,8 @@ _GROUPED = r"^\s*[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d+)?\s*$"
 class CsvFile:
     """A `PartReader` for CSV. The constructor reads the first lines to detect the dialect.
 
-    DuckDB reads a regular UTF-8 file in place. Any other is first rewritten as one.
+    DuckDB reads a regular UTF-8 file in place. Any other file is first rewritten as a regular UTF-8
+    file.
 
     Raises:
         DataError: The file is missing, corrupt, empty or not text.
