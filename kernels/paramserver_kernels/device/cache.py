@@ -28,8 +28,8 @@ _HINT = "set XDG_CACHE_HOME or TMPDIR to a writable directory"
 def kernel_cache_directory() -> Path:
     """Create and return the directory for compiled kernels and their locks.
 
-    pyopencl (through pytools) fails if it cannot write to XDG_CACHE_HOME, so when the fallback is
-    used this function points that variable at it, for this process and its children.
+    pyopencl (through pytools) fails if it cannot write to XDG_CACHE_HOME, so when the fallback is used
+    this function points that variable at the fallback directory, for this process and its children.
 
     Raises:
         NoWritableDirectory: Neither the user's cache nor the fallback is writable.

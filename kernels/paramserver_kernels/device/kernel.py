@@ -80,7 +80,8 @@ class Kernel:
             *args: pyopencl buffers (None if unused) and scalars.
             work: The estimated run time on one core, in nanoseconds. `DeviceContext.should_run_inline`
                 uses it to choose the queue.
-            kernels: The number of launches that this launch counts as when the queue is chosen.
+            kernels: The weight of this launch, as a number of launches, in the choice between the
+                inline and the regular queue.
         """
         device = self._device
         if device.recorded is None:

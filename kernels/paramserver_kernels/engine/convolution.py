@@ -42,7 +42,8 @@ class Convolution(NamedTuple, Generic[A]):
         x: [B,C,H,W]. The pass "backward_data" writes the gradient of the input to it.
         weights: [F,C,h,w]. The pass "backward_filter" writes the gradient of the weights to it.
         y: [B,F,OH,OW]. The forward pass writes it, and the others read the output's gradient from it.
-        epilogue: What the pass fuses. In "backward_filter", its bias receives the bias's gradient.
+        epilogue: The elementwise operations that are fused into the pass. In "backward_filter",
+            `epilogue.bias` is an output, which receives the gradient of the bias.
     """
 
     shape: ConvolutionShape

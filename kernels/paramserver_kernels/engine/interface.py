@@ -231,7 +231,7 @@ class Engine(Protocol):
             weights: [F,C,*window.size].
             out: [B,C,H,W]; must not overlap any other array.
             window: As in the forward pass.
-            epilogue: A fused derivative only.
+            epilogue: A fused activation derivative. It must have no bias and no activation.
         """
         if epilogue.bias is not None or epilogue.activation != "identity":
             raise KernelError(
@@ -282,7 +282,8 @@ class Engine(Protocol):
             scalars: The scalar arguments.
             items: Number of independent items (elements, rows, ...); 0 is a no-op.
             grain: Grain size: the minimum number of items per work-item on a CPU.
-            work: Estimated nanoseconds on one CPU core, if a grain takes more than microseconds.
+            work: Estimated nanoseconds on one CPU core, which is needed only if `grain` items take more
+                than a few microseconds.
         """
         if items > 0:
             refs = [None if array is None else self._ref(array) for array in arrays]

@@ -19,7 +19,7 @@ _STATE_COUNTS: dict[str, int] = dict(zip(OPTIMIZERS, (0, 1, 1, 1, 1, 2, 2), stri
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """An optimizer and its hyperparameters. The optimizer ignores those that it does not use.
+    """An optimizer and its hyperparameters. The optimizer ignores any values that it does not use.
 
     Tables and recipes take their defaults from this class.
 

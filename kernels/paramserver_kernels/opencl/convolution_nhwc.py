@@ -180,9 +180,9 @@ class NhwcConvolution(ConvolutionKernels):
 def prefers_nhwc(in_channels: int, lanes: int, row: int = 0) -> bool:
     """Return True if the NHWC kernels are the best choice for these channel counts.
 
-    They vectorize over `lanes` output channels in multiples of 8, and need enough input channels to
-    keep their inner loop long. The other kernels vectorize over an output row of width `row`, which
-    may use the vector lanes better.
+    The NHWC kernels vectorize over `lanes` output channels in multiples of 8, and need enough input
+    channels to keep their inner loop long. The other kernels vectorize over an output row of width
+    `row`, which may use the vector lanes better.
     """
     return in_channels >= MIN_CHANNELS and _lane_utilization(lanes) >= max(
         MIN_LANE_UTILIZATION, _lane_utilization(row)

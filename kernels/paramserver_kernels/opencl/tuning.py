@@ -49,7 +49,8 @@ class TuningResult:
     Attributes:
         shape: The shape class.
         config: The best configuration, or None if none beat the cost model.
-        speedup: The cost model's time divided by that of `config`; 1 if `config` is None.
+        speedup: The run time with the tiling that the cost model chooses, divided by the run time with
+            `config`; 1 if `config` is None.
     """
 
     shape: ShapeClass

@@ -120,7 +120,7 @@ def encode(
     """Encode `values`, or `values - base`, or `values + residual`, into `payload`.
 
     Args:
-        launch: Runs the kernel; None for the reference.
+        launch: The function that runs the kernel on a device, or None to use the NumPy reference.
         codec: The encoding.
         values: float32 [N].
         payload: Receives the encoding, uint32 [`Layout.words`].

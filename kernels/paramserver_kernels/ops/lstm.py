@@ -96,7 +96,7 @@ def lstm(
         workspace: [`lstm_workspace_size`] scratch.
         mask: [B,T]. Where it is 0 the state is carried over unchanged and repeated in `out`; `x`
             must be finite there too.
-        activations: The activation and the gates.
+        activations: The activation functions of the cell and of its gates.
     """
     batch, steps, units = _check("lstm", weights, x, out, saved, workspace, mask)
     gates, cells, previous = _split_saved(saved, batch, steps, units)

@@ -53,7 +53,7 @@ def combine_gradient(
     Args:
         engine: The engine to run on.
         kind: As in the forward pass. For "max", ties go to the first input.
-        grad_output: As large as each input.
+        grad_output: The gradient of the output, which has the same size as each input.
         arrays: The forward inputs.
         index: Which input to differentiate with respect to.
         out: Receives the gradient; may alias `grad_output`.

@@ -37,7 +37,7 @@ class Nonlinearity:
     """An elementwise function.
 
     Attributes:
-        name: The function.
+        name: The function's name.
         alpha: The slope of "relu" below zero, the slope of "hard_sigmoid" around zero, or the
             saturation value of "elu".
         limit: The maximum of "relu".

@@ -30,7 +30,7 @@ def pool(
         kind: "max", which propagates NaN, or "mean", which excludes the padding from the average.
         x: [B,C,H,W].
         out: [B,C,OH,OW].
-        window: No dilation, and padding of at most half its size.
+        window: The pooling window. It must have no dilation, and padding of at most half its size.
         extra: Further padding at the bottom and on the right, as `Window.same` returns it.
     """
     operation = {"max": MAX_POOL, "mean": MEAN_POOL}[kind]

@@ -43,7 +43,7 @@ class Cell:
 
     Attributes:
         kind: "rnn" or "gru".
-        activations: Its activation f and its gates.
+        activations: The activation function f, and the activation function of the gates.
         reset_after: Whether a GRU applies its reset gate after the multiplication by V.
     """
 
@@ -152,7 +152,7 @@ def recurrent(
     Args:
         engine: The engine to run on.
         cell: The kind of cell.
-        weights: As `Cell.weight_shapes` lists them.
+        weights: The weights, in the order and with the shapes of `Cell.weight_shapes`.
         x: [B,T,I].
         out: [B,T,H]; receives the hidden states.
         saved: [`Cell.saved_size`]; receives the activations for the backward pass.

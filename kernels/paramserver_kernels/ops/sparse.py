@@ -42,8 +42,10 @@ class Bags(NamedTuple):
     Attributes:
         indptr: int32 [B + 1], ascending from 0; example b has the entries from `indptr[b]` to
             `indptr[b + 1]`.
-        indices: int32, at least one per entry: its row in the table, below `used`.
-        values: float32, like `indices`: the entry's factor.
+        indices: For each entry, the int32 index of its row in the table, which is below `used`. The
+            array may be longer than the number of entries.
+        values: For each entry, the float32 value by which its row is multiplied. The array is as long
+            as `indices`.
         used: int32 [1]; the number of the table's rows that are in use.
     """
 
@@ -87,9 +89,9 @@ def embedding_bag(
     Args:
         engine: The engine to run on.
         spec: The layout of a row: the weights w and the factors v.
-        bags: The entries i, with their values x.
+        bags: The examples' entries, where entry i has the value x_i.
         table: [N, spec.columns].
-        out: [B, at least units].
+        out: [B,W] with W >= units; receives the result.
         bias: [units].
         sums: [B, units * rank], required with factors; receives `sum(x_i v_i)` for the gradient.
     """
@@ -118,10 +120,11 @@ def embedding_bag_gradient(
         spec: As in the forward pass.
         bags: As in the forward pass.
         table: As in the forward pass.
-        grad_output: The shape of the output.
-        grad_table: The shape of `table`; its first `bags.used` rows are overwritten.
-        grad_bias: [units].
-        sums: From the forward pass.
+        grad_output: The gradient of the output, with the output's shape.
+        grad_table: Receives the gradient of `table`, and has the same shape. Only its first `bags.used`
+            rows are overwritten.
+        grad_bias: [units]; receives the gradient of the bias.
+        sums: The sums that the forward pass saved.
     """
     name = "embedding_bag_gradient"
     examples, pad = _check_bag(name, spec, bags, table, grad_output, grad_bias, sums)
@@ -140,7 +143,7 @@ def sparse_embedding(engine: Engine, bags: Bags, table: Array, out: Array) -> No
 
     Args:
         engine: The engine to run on.
-        bags: The entries i, with their values x.
+        bags: The examples' entries, where entry i has the value x_i.
         table: [N,D].
         out: [B,T,D].
     """
@@ -168,7 +171,7 @@ def interactions(engine: Engine, x: Array, out: Array) -> None:
     Args:
         engine: The engine to run on.
         x: [B, F, units, rank].
-        out: [B, at least units].
+        out: [B,W] with W >= units; receives the result.
     """
     scalars = _check_interactions("interactions", x, out)
     grain = max(1, GRAIN * x.shape[0] // x.size)

@@ -32,7 +32,7 @@ class View:
         shape: The size of each axis.
         strides: In elements. A negative stride reverses an axis, and 0 repeats an element. No
             element may be selected twice in any other way.
-        offset: The element at index 0.
+        offset: The position in the flat array of the view's first element.
     """
 
     shape: tuple[int, ...]
