@@ -242,13 +242,7 @@ class _Subject(logging.Handler, ABC):
         if fault.kind in KILLS:
             disk.dead.update(member.process for member in self.victims(fault.kind))
         elif fault.kind in DAMAGE:
-            positions = {key: re.search(r"/([0-9]{6}-[0-9]{10})", key) for key in disk.files}
-            found = {key: match[1] for key, match in positions.items() if match}
-            keys = [key for key in found if self.oracle.may_damage(key)]
-            if random.random() < 0.7:  # the newest checkpoint matters most
-                newest = self.oracle.saved[-1].folder
-                keys = [key for key in keys if newest.startswith(found[key])]
-            if keys:
+            if keys := self.targets():
                 disk.damage(random.choice(keys), fault.kind)
         else:
             self.cluster.record(f"fault: {fault}")
@@ -257,6 +251,17 @@ class _Subject(logging.Handler, ABC):
                 disk.outage = "unreachable"  # as a folder without a marker is while it is missing
             elif fault.kind == "damaged marker":
                 disk.damage(MARKER, random.choice(DAMAGE))
+
+    def targets(self) -> list[str]:
+        """Return the files among which the next damage chooses."""
+        matches = (re.search(r"/([0-9]{6}-[0-9]{10})", key) for key in self.disk.files)
+        # The newest checkpoint matters most.
+        newest = self.oracle.saved[-1].folder if self.loop.random.random() < 0.7 else None
+        return [
+            match.string
+            for match in filter(None, matches)
+            if self.oracle.may_damage(match.string) and (not newest or newest.startswith(match[1]))
+        ]
 
     async def _end_outage(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -493,14 +498,22 @@ class _DetachedRun(_Run):
         files = MemoryDirectory()
         files.files = self.disk.files
         world.stored = self._stored = StoredRun(files, "run")
+        self._may_damage_state = True
         self._stored.submit(part_of(b"submission", 0), None, 0.0)
 
     def victims(self, kind: str) -> list[Member]:
         return [*super().victims(kind), *(driver for _, driver in self._world.drivers)]
 
+    def targets(self) -> list[str]:
+        """Now and then, choose the run's state, claims and markers. One of them may be damaged."""
+        if not self._may_damage_state or self.loop.random.random() < 0.7:
+            return super().targets()
+        self._may_damage_state = False
+        return [key for key in self.disk.files if re.match("detached/(states|tenures|open)/", key)]
+
     async def use(self) -> None:
         while (state := self._stored.state()) is None or not state.ended:
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.5)
         if state.status != "done" or self._world.outcome is None:
             return self.check_refusal(state.error)
         model = self.directory / MODEL_FILE
