@@ -231,6 +231,10 @@ class StoredRun:
         )
         return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
 
+    def _last_tenure(self) -> int:
+        """Return the highest tenure that has begun. Its state shows that even if its claim is lost."""
+        return max(self._last_in("states"), self._last_in("tenures"))
+
     def _write_twice(self, key: str, content: bytes) -> None:
         """Write a file's copy and then the file, so that the copy is never the older of the two."""
         self._storage.write(key + COPY, content)
@@ -238,7 +242,7 @@ class StoredRun:
 
     def latest_tenure(self) -> tuple[int, Claim]:
         """Return the highest tenure and its claim; 0 if there is none."""
-        tenure = max(self._last_in("states"), self._last_in("tenures"))
+        tenure = self._last_tenure()
         if (
             content := self._storage.read(key := self._key("tenures", tenure), MAX_STATE_BYTES)
         ) is not None:
@@ -284,7 +288,7 @@ class StoredRun:
 
     def check_tenure(self, tenure: int) -> None:
         """Raise `LockLost` if a later tenure than ``tenure`` has begun."""
-        latest = self._last_in("tenures")
+        latest = self._last_tenure()
         if latest < tenure:  # as if the file system were not mounted
             raise StorageFailed(f"{self._storage.location} has lost the files of run {self.name}")
         if latest > tenure:

@@ -261,3 +261,13 @@ def test_a_driver_can_read_the_paths_in_its_shards_configuration(tmp_path: Path)
 def test_a_file_name_cannot_leave_the_directory(name: str) -> None:
     with pytest.raises(InvalidDocument):
         parse(Index, f'{{"files": {{"{name}": []}}}}', "the index")
+
+
+def test_a_lost_claim_neither_stalls_its_driver_nor_revives_the_one_before(tmp_path: Path) -> None:
+    stored = StoredRun(init_storage(tmp_path / "storage")[0], "run")
+    stored.submit(SUBMISSION, None, 0.0)
+    old, new = take_over(stored, tmp_path / "old"), take_over(stored, tmp_path / "new")
+    (tmp_path / f"storage/detached/tenures/run/{new.state.tenure}").unlink()
+    new.sync({"steps": 1})
+    with pytest.raises(LockLost):
+        old.sync({"steps": 2})
