@@ -105,10 +105,12 @@ class RunState(FrozenModel):
         tenure: The tenure of the driver that wrote this state.
         first_tenure: The tenure in which the run was submitted.
         submitted: When the run was submitted, in Unix seconds.
-        submission: The part that holds its `Submission`.
-        index: The part that holds the `Index` of its directory, once that has files.
+        submission: The stored `Part` that contains the run's `Submission`.
+        index: The stored `Part` that contains the `Index` of the run's directory, once the directory
+            has files.
         host: The peer that drives it.
-        attached: True while that is its submitter, which stores no files.
+        attached: True while the process that submitted the run still drives it. That process writes no
+            output files to the storage.
         status: "running" until the run has ended, and then the status of its result.
         waits_for: What it waits for, if it is not training.
         error: Why it failed, or why its last driver gave up.
@@ -117,7 +119,7 @@ class RunState(FrozenModel):
         steps: Completed steps.
         loss: The training loss.
         checkpoint: The name of its newest checkpoint.
-        failures: Drivers that crashed or gave up since that checkpoint.
+        failures: The number of drivers that have crashed or given up since the newest checkpoint.
     """
 
     format: Literal["paramserver-detached/4"] = "paramserver-detached/4"
@@ -229,6 +231,10 @@ class StoredRun:
         )
         return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
 
+    def _last_tenure(self) -> int:
+        """Return the highest tenure that has begun. Its state shows that even if its claim is lost."""
+        return max(self._last_in("states"), self._last_in("tenures"))
+
     def _write_twice(self, key: str, content: bytes) -> None:
         """Write a file's copy and then the file, so that the copy is never the older of the two."""
         self._storage.write(key + COPY, content)
@@ -236,7 +242,7 @@ class StoredRun:
 
     def latest_tenure(self) -> tuple[int, Claim]:
         """Return the highest tenure and its claim; 0 if there is none."""
-        tenure = max(self._last_in("states"), self._last_in("tenures"))
+        tenure = self._last_tenure()
         if (
             content := self._storage.read(key := self._key("tenures", tenure), MAX_STATE_BYTES)
         ) is not None:
@@ -282,7 +288,7 @@ class StoredRun:
 
     def check_tenure(self, tenure: int) -> None:
         """Raise `LockLost` if a later tenure than ``tenure`` has begun."""
-        latest = self._last_in("tenures")
+        latest = self._last_tenure()
         if latest < tenure:  # as if the file system were not mounted
             raise StorageFailed(f"{self._storage.location} has lost the files of run {self.name}")
         if latest > tenure:
@@ -372,7 +378,7 @@ class StoredRun:
         """Delete a run that has ended, is damaged, or whose submission was interrupted.
 
         Raises:
-            UserError: It has not ended, or there is no such run.
+            UserError: The run has not ended, or there is no such run.
             LockLost: Another peer has begun a tenure meanwhile; try again.
         """
         tenure = self._last_in("tenures")  # read first, so that no submission is missed
