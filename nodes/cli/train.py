@@ -158,7 +158,7 @@ class Foreground:
         return target, checkpoint
 
     def report_finished(self, session: Session[Any], settings: RunSettings) -> bool:
-        """Return True if a resumed run has nothing left to do, and make its result the command's."""
+        """Return True if the resumed run has finished. The command then prints its saved result."""
         if (saved := finished_result(session.directory, settings)) is not None:
             echo(f"run {saved.run} has already finished")
             for field in fields(saved):

@@ -119,10 +119,10 @@ class Drain:
         return Response(DrainStatus(slices, schedulers, working, receivers, self.hosts_coordinator))
 
     async def run(self) -> None:
-        """Before a shutdown, hand this peer's slices off, and let its role finish its work.
+        """Before a shutdown, hand this peer's slices off, and let its worker finish its work.
 
-        If this peer still holds a last replica of a run, stop the run and wait for the driver to
-        save it. The module's docstring explains the order of the steps.
+        If this peer still holds the last replica of a slice of a run, stop that run and wait until its
+        driver has saved a checkpoint. The module's docstring explains the order of the steps.
         """
         if self.durable is not None:
             self.durable.begin_shutdown()

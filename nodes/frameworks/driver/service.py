@@ -137,13 +137,13 @@ class ScriptService:
         await self._flush()
 
     async def wait_for_description(self, workers: int) -> Description:
-        """Wait until ``workers`` launched workers are in their loop, and return the description.
+        """Wait until ``workers`` scripts have reached their training loop, and describe their model.
 
         The wait has no time limit as long as the workers are alive, because a script may take long to
         load its data.
 
         Raises:
-            ParamserverError: A worker or a shard failed, or two workers differ.
+            ParamserverError: A worker or a shard failed, or two workers have different models.
         """
         roster, started = self._roster, self._now()
         notice_at = started + FIRST_NOTICE_AFTER

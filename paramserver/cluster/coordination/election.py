@@ -312,7 +312,7 @@ class Election:
         self._set_leader(first)
 
     async def _list_candidates(self) -> tuple[list[str], dict[str, str]]:
-        """Return the candidate paths, oldest first, and an error message for each other znode."""
+        """Return the candidates' paths, oldest first, and an error for every unexpected znode."""
         names = await self._store.children(self._layout.election)
         queue = [name for name in names if _CANDIDATE.match(name)]
         queue.sort(key=lambda name: name[-SEQUENCE_DIGITS:])
@@ -368,7 +368,7 @@ class Election:
             self._set_term(None)
 
     def _end_term(self, node: _Candidate) -> None:
-        """Stop leading in the term that the candidate znode ``node`` gave this peer.
+        """Step down as the leader. ``node`` is the znode with which this peer won the election.
 
         The znode is remembered, so that a concurrent read of the election cannot restore the term.
         """

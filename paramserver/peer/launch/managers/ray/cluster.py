@@ -59,7 +59,7 @@ def connect(address: str | None) -> str:
 
 
 def _resolve(address: str | None) -> str | None:
-    """Return the ``host:port`` that an address means to Ray; None for a new local cluster."""
+    """Resolve a Ray address to ``host:port``; return None if Ray would start a local cluster."""
     from ray._private import services
 
     if address is not None and "://" in address:
