@@ -120,9 +120,9 @@ def test_round_without_a_quorum_closes_at_its_timeout(
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1, quorum=1.0, grace=0.0)}
     machines = [SHARD, WORKER, WORKER]
     state = simulate_run(
-        tmp_path, finish, TABLE, work=3 * TIMEOUT, epochs=1, machines=machines, **settings
+        tmp_path, finish, TABLE, work=3 * TIMEOUT, epochs=3, machines=machines, **settings
     )
-    assert (state["status"], state["examples"]) == ("done", 64)
+    assert (state["status"], state["examples"]) == ("done", 3 * 64)
     assert min(without_quorum) >= TIMEOUT - 1e-6
 
 
@@ -155,7 +155,7 @@ def test_frozen_worker_costs_the_others_one_grace_period(
         assert len(waits) == 1
         assert waits[0] < 1.6 * grace
         loop.thaw(process)
-        await asyncio.sleep(3 * grace)
+        await asyncio.sleep(6 * grace)
         assert [pushes for _, pushes in closed[-4:]] == [3] * 4, "rounds wait for it again"
         assert driver.state is not None
         return driver.state

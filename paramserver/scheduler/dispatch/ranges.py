@@ -210,13 +210,14 @@ class RangeAssigner:
         """Record which synchronizations a DiLoCo worker has begun, and which it has seen close."""
         self.due, self.closed = max(self.due, progress.sync), max(self.closed, progress.closed)
         if progress.pushed != worker.pushed:
-            worker.pushed, worker.excused = progress.pushed, max(progress.pushed, self.due)
+            excused = self.due if worker.excused < self.closed else worker.excused
+            worker.pushed, worker.excused = progress.pushed, max(progress.pushed, excused)
 
     def stalled(self, workers: Iterable[Worker]) -> int:
         """Return how many of the DiLoCo workers that hold assignments a round should not wait for.
 
-        A worker is stalled if a synchronization has both begun and closed since the worker last began a
-        push. That round has waited a whole grace period in vain, and every later one would do so again
+        A worker is stalled if a round has closed for which it has not even begun a push.
+        That round has waited a whole grace period in vain, and every later one would do so again
         until the worker is evicted, which takes long if it still sends heartbeats. The worker's next
         push ends the stall, even if that push is late. Otherwise, a worker that has fallen behind could
         never catch up with rounds that do not wait for it.

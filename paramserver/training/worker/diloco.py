@@ -267,10 +267,12 @@ class DilocoTrainer(Trainer):
         await self._wait_for(session, fragment)
         examples, fragment.sent = session.trained - fragment.sent, session.trained
         if examples:
-            fragment.in_flight, session.pushed = True, max(session.pushed, sync)
+            fragment.in_flight = True
             with self.stopwatch.measure("network"):
                 change = await self.thread.run(self._change_of, fragment, session.shared.weights)
             group.create_task(self._exchange(session, sync, change, examples, last=last))
+            session.pushed = max(session.pushed, sync)  # only now, because the thread may hang
+            self._report_now.set()
 
     def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
         """Return the fragment's outer gradient, which is the shared weights minus the local ones.
