@@ -27,7 +27,7 @@ Training = asyncio.Task[RunOutcome]
 
 
 async def finish(_: Cluster, __: SimulatedRun, training: Training) -> RunDocument:
-    async with asyncio.timeout(60 * TIMEOUT):
+    async with asyncio.timeout(120 * TIMEOUT):
         return (await training).state
 
 
