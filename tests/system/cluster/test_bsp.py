@@ -184,9 +184,7 @@ async def test_transient_shard_oom_keeps_weights_bit_identical(
 
     monkeypatch.setattr(memory, "aligned", fail_once_per_caller)
     result, weights = await train(recipe, tmp_path, shards=2, workers=2, device="auto")
-    # Initializing the table, applying a step, and reading the final weights.
-    assert {"initialize", "prepare", "_read_snapshot"} <= {
-        name for names in failed for name in names
-    }
+    # Initializing the table, and applying a step. Pinning the final weights allocates nothing.
+    assert {"initialize", "prepare"} <= {name for names in failed for name in names}
     assert (result.status, result.examples) == ("done", 1438)
     assert np.array_equal(weights, alone)

@@ -167,7 +167,7 @@ async def test_training_with_checkpoints_and_lost_connections(tmp_path: Path, ke
 
     async def next_checkpoint() -> None:
         def saved() -> set[Path]:
-            return set(tmp_path.glob("checkpoints/[!.]*"))
+            return set(tmp_path.glob("checkpoints/log/*.ack"))
 
         before = saved()
         await until(lambda: bool(saved() - before), 30.0)
