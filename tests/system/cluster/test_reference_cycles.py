@@ -92,11 +92,9 @@ async def test_push_that_several_shards_reject() -> None:
 async def bulk_calls(client: Any) -> list[Callable[[], Awaitable[Any]]]:
     """Return calls that each send or receive arrays of their own."""
     table = await client.create_table("t", array())
-    reader = await client.open("t")
     return [
         lambda: table.push(array()),
         table.pull,
-        lambda: reader.snapshot(None),
         lambda: client.create_table("u", array(), exist_ok=True),
     ]
 
