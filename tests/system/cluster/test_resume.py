@@ -199,5 +199,5 @@ async def test_resume_with_a_different_batch_size_and_learning_rate(tmp_path: Pa
     ((steps, _),) = seen
     assert steps > baseline.steps
     last = load_latest(Path(str(result.checkpoint)))
-    again = resume_plan(last, plan_of(other)).resume
+    again = resume_plan(last, plan_of(other)).spec(workers=1, min_workers=1, min_shards=1)
     assert again.batch_size == 32, "the resumed run's checkpoint must be resumable"
