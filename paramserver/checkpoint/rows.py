@@ -128,10 +128,10 @@ class MappedRows:
         dim: The number of weights in a row.
     """
 
-    def __init__(self, file: MappedTensors, name: str, keys_name: str, values_name: str) -> None:
+    def __init__(self, file: MappedTensors, name: str) -> None:
+        keys_name, values_name = keys_tensor(name), weights_tensor(name)
         keys, weights = file.tensors.get(keys_name), file.tensors.get(values_name)
         self._file, self.name = file, name
-        self._keys_name, self._values_name = keys_name, values_name
         if weights is None or len(weights.shape) != 2 or not weights.shape[1]:
             raise self._corrupt("its weights are missing, or are not a matrix")
         rows, self.dim = weights.shape
@@ -141,7 +141,7 @@ class MappedRows:
         self._keys, self._weights = file.view(keys_name), file.view(values_name)
         self._check_order(self._keys[:: 1 if rows <= SMALL_TABLE else rows // CHECKED_KEYS])
         self._checksums, self._checked = None, np.zeros(checksums.shape, np.bool_)
-        if keys_name == keys_tensor(name) and checksums_tensor(name) in file.tensors:
+        if checksums_tensor(name) in file.tensors:
             if file.tensors[checksums_tensor(name)] != checksums:
                 raise self._corrupt(f"it needs U64 checksums {[*checksums.shape]}")
             self._checksums = file.view(checksums_tensor(name))
@@ -166,7 +166,7 @@ class MappedRows:
             for tensor in file.tensors
             if tensor.startswith(ROWS_PREFIX) and tensor.endswith((".keys", ".weights"))
         }
-        return {n: cls(file, n, keys_tensor(n), weights_tensor(n)) for n in sorted(names)}
+        return {n: cls(file, n) for n in sorted(names)}
 
     def __len__(self) -> int:
         """Return the number of stored rows."""
@@ -209,9 +209,10 @@ class MappedRows:
         size = page_rows(self.dim)
         first = max(start - 1, 0) // size * size  # the order must hold between blocks too
         last = min(-(-stop // size) * size, len(self))
-        keys = self._file.read(self._keys_name, first, last)
+        keys = self._file.read(keys_tensor(self.name), first, last)
         self._check_order(keys)
-        pages = RowBlock(keys, self._check_finite(self._file.read(self._values_name, first, last)))
+        weights = self._file.read(weights_tensor(self.name), first, last)
+        pages = RowBlock(keys, self._check_finite(weights))
         self._check_pages(first // size, pages)
         return pages.part(start - first, stop - first)
 

@@ -80,10 +80,6 @@ class DedupLog:
     def __repr__(self) -> str:
         return f"<DedupLog of {len(self._windows)} workers, {len(self._evicted)} evicted>"
 
-    def is_evicted(self, worker: PeerId) -> bool:
-        """Return True if this worker incarnation is recorded as evicted."""
-        return worker in self._evicted
-
     def raise_if_evicted(self, worker: PeerId) -> None:
         """Raise `Evicted` if this worker incarnation is recorded as evicted."""
         if worker in self._evicted:

@@ -280,7 +280,6 @@ class RowSnapshot:
     `paramserver.shard.rows.scan` reads a whole snapshot.
 
     Attributes:
-        sizes: The number of records in each store, including expired ones that were not freed yet.
         expired_at: The snapshot leaves out the rows that had expired by this update count.
     """
 
@@ -288,7 +287,6 @@ class RowSnapshot:
         self.partition = partition
         self.n = partition.n
         self.expired_at = self.n - undone
-        self.sizes = [*map(len, partition.stores)]
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
 
     def record(self, before: Sequence[RowBlock]) -> None:
