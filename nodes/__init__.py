@@ -16,8 +16,9 @@ The names that this module exports are the Python API of the built-in models.
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from nodes.builtin.data.pipeline.config import Step
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from nodes.builtin.inference.trained import TrainedModel, load
     from nodes.builtin.interop.library import export_onnx, import_keras
     from nodes.builtin.models.api import Graph, Layer, Sequential
+else:
+    __getattr__ = lazy_exports(__name__)
 
 __all__ = [
     "Graph",
@@ -40,25 +43,3 @@ __all__ = [
     "load",
     "train",
 ]
-
-_MODULES = {
-    "Graph": "nodes.builtin.models.api",
-    "Layer": "nodes.builtin.models.api",
-    "Runner": "nodes.builtin.driver.library",
-    "Sequential": "nodes.builtin.models.api",
-    "Step": "nodes.builtin.data.pipeline.config",
-    "TrainResult": "nodes.builtin.driver.library",
-    "TrainedModel": "nodes.builtin.inference.trained",
-    "evaluate": "nodes.builtin.driver.library",
-    "export_onnx": "nodes.builtin.interop.library",
-    "import_keras": "nodes.builtin.interop.library",
-    "load": "nodes.builtin.inference.trained",
-    "train": "nodes.builtin.driver.library",
-}
-
-
-def __getattr__(name: str) -> Any:
-    """Import public names on first use, so that importing a submodule stays fast."""
-    if name not in _MODULES:
-        raise AttributeError(f"module 'nodes' has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULES[name]), name)

@@ -22,8 +22,9 @@ compute gradients are in `nodes`. Each subpackage below may import only those th
 - `base`: helpers that know nothing of a parameter server.
 """
 
-import importlib
 from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
 
 __version__ = "0.1.0"
 __all__ = [
@@ -51,19 +52,6 @@ __all__ = [
     "train",
 ]
 
-_MODULES = {
-    "Client": "paramserver.client.connect",
-    "connect": "paramserver.client.connect",
-    "SyncClient": "paramserver.client.sync",
-    "connect_sync": "paramserver.client.sync",
-    "get_run_config": "paramserver.client.run_config",
-    "Optimizer": "paramserver.config.spec.table",
-    "SparseOptimizer": "paramserver.config.spec.rows",
-    "SearchResult": "nodes.builtin.search.report",
-    "search": "nodes.builtin.search.library",  # in `nodes`, this name is a package
-}
-"""The module that defines each public name. All other public names come from `nodes`."""
-
 if TYPE_CHECKING:
     from nodes import (
         Graph,
@@ -87,11 +75,7 @@ if TYPE_CHECKING:
     from paramserver.config.spec.rows import SparseOptimizer
     from paramserver.config.spec.table import Optimizer
 else:  # hidden from type checkers, which would otherwise accept any attribute
-
-    def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module 'paramserver' has no attribute {name!r}")
-        return getattr(importlib.import_module(_MODULES.get(name, "nodes")), name)
+    __getattr__ = lazy_exports(__name__)
 
 
 def __dir__() -> list[str]:
