@@ -62,7 +62,7 @@ def test_directory_of_videos(tmp_path: Path) -> None:
     config = DataConfig(path=tmp_path, source="images", pipeline=steps)
     data = load_dataset(config)
     assert (data.shape, data.class_names) == ((2, 4, 4), ("brighter", "darker"))
-    np.testing.assert_allclose(data.train_x[:, ::16], [[50, 200], [200, 50]], atol=6)
+    np.testing.assert_allclose(data.train.features()[:, ::16], [[50, 200], [200, 50]], atol=6)
     (tmp_path / "darker/2.mp4").write_bytes((tmp_path / "darker/1.mp4").read_bytes()[:100])
     with pytest.raises(DataError, match=r"1 of 3 files cannot be used \(darker/2.mp4: "):
         load_dataset(config)

@@ -17,7 +17,7 @@ from nodes.builtin.data.blocks.order import EpochOrder
 from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.blocks.store import BlockStore, Fetch
 from nodes.builtin.data.config import Task
-from nodes.builtin.data.encoded import Features, IdBatch, Labels
+from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import Schema
 from paramserver.base import Floats, pluralize
@@ -43,7 +43,7 @@ class Dataset:
     each position is the next character. If `schema.ids` is set, the methods that copy examples also
     return their ids; otherwise they return None.
 
-    Properties such as `train_x` and `train_y` read a whole split into memory. The features are then
+    `Split.features` and `Split.labels` read a whole split into memory. The features are then
     [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
     Training rows that fill more than one block are not in the order of the source.
 
@@ -119,36 +119,6 @@ class Dataset:
     def test(self) -> Split:
         """The test split; may have no rows."""
         return Split(self.store, "test")
-
-    @property
-    def train_x(self) -> Features:
-        """All training features, read into memory."""
-        return self.train.features()
-
-    @property
-    def train_y(self) -> Labels:
-        """All training labels or targets, read into memory."""
-        return self.train.labels()
-
-    @property
-    def validation_x(self) -> Features:
-        """All validation features, read into memory."""
-        return self.validation.features()
-
-    @property
-    def validation_y(self) -> Labels:
-        """All validation labels or targets, read into memory."""
-        return self.validation.labels()
-
-    @property
-    def test_x(self) -> Features:
-        """All test features, read into memory."""
-        return self.test.features()
-
-    @property
-    def test_y(self) -> Labels:
-        """All test labels or targets, read into memory."""
-        return self.test.labels()
 
     @property
     def task(self) -> Task:
@@ -239,16 +209,6 @@ class Dataset:
             IndexError: An index is out of range.
         """
         return self.train.gather(indices, x, y)
-
-    def validation_batch(
-        self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
-    ) -> IdBatch | None:
-        """Copy the preprocessed validation rows ``[start, stop)`` into ``x`` and ``y``."""
-        return self.validation.read(start, stop, x, y)
-
-    def test_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
-        """Copy the preprocessed test rows ``[start, stop)`` into ``x`` and ``y``."""
-        return self.test.read(start, stop, x, y)
 
     def fingerprint(self) -> str:
         """Return the manifest's content hash, which covers the schema and every row."""

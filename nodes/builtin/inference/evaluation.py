@@ -111,7 +111,7 @@ def _test_batches(data: Dataset) -> Iterator[InputBatch]:
     for start in range(0, len(data.test), MAX_BATCH_ROWS):
         stop = min(start + MAX_BATCH_ROWS, len(data.test))
         x, y = data.buffers(stop - start)
-        ids = data.test_batch(start, stop, x, y)
+        ids = data.test.read(start, stop, x, y)
         yield InputBatch(x, y if target is None else target.inverse(y), ids)
 
 

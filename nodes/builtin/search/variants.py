@@ -173,7 +173,7 @@ class TrialRecipes:
         if key != self._latest[0]:
             with mute_notes():
                 dataset = _load(recipe)
-            if not np.array_equal(dataset.validation_y, self.dataset.validation_y):
+            if not np.array_equal(dataset.validation.labels(), self.dataset.validation.labels()):
                 raise UserError(
                     "the validation rows are not those of the recipe, so the scores could not be "
                     "compared: give them in a file, as data.validation_path"

@@ -175,8 +175,8 @@ class ModelCompute:
         """Copy examples into ``x`` and ``y``, and return their ids if they have any."""
         if split == "train":
             return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
-        batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
-        return batch(span.start, span.stop, x, y)
+        rows = self._dataset.test if split == "test" else self._dataset.validation
+        return rows.read(span.start, span.stop, x, y)
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Take one local optimizer step for each minibatch that is not empty.

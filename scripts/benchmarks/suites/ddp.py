@@ -176,7 +176,7 @@ class Rank:
                     torch.distributed.all_reduce(parameter.div_(PEERS))
             for start in range(0, rows, VALIDATION_BATCH)[self._rank :: PEERS]:
                 x, y = self._dataset.buffers(min(VALIDATION_BATCH, rows - start))
-                self._dataset.validation_batch(start, start + len(x), x, y)
+                self._dataset.validation.read(start, start + len(x), x, y)
                 total += self._loss(module, *self._tensors(x, y)) * len(x)
         torch.distributed.all_reduce(total)
         return float(total) / rows

@@ -108,7 +108,7 @@ def reference_weights(seed: int, batch: int, epochs: int, rate: float, mu: float
     """Train a 64-16-10 MLP on digits with unsplit minibatches: an independent float64 reference."""
     plan = plan_of(recipe_of(seed=seed))
     data = plan.task.dataset
-    x = data.train_x.astype(np.float64) * data.scale
+    x = data.train.features().astype(np.float64) * data.scale
     w = plan.task.model.initial_weights(seed).astype(np.float64)
     velocity = np.zeros_like(w)
     cuts = np.cumsum([64 * 16, 16, 16 * 10])
@@ -121,7 +121,7 @@ def reference_weights(seed: int, batch: int, epochs: int, rate: float, mu: float
             logits = hidden @ w2.reshape(16, 10) + b2
             grad_logits = np.exp(logits - logits.max(axis=1, keepdims=True))
             grad_logits /= grad_logits.sum(axis=1, keepdims=True)
-            grad_logits[np.arange(len(rows)), data.train_y[rows]] -= 1
+            grad_logits[np.arange(len(rows)), data.train.labels()[rows]] -= 1
             grad_logits /= len(rows)
             grad_hidden = (grad_logits @ w2.reshape(16, 10).T) * (hidden > 0)
             grads = [

@@ -27,7 +27,9 @@ async def test_metrics_are_bit_identical_for_any_worker_count(tmp_path: Path) ->
     assert found[0]["accuracy"] == result.accuracy
     assert found[0]["loss"] == pytest.approx(result.test_loss)
     data = load_dataset(recipe.data)
-    model = evaluate_model(load(directory), (data.test_x, data.test_y), device="numpy")
+    model = evaluate_model(
+        load(directory), (data.test.features(), data.test.labels()), device="numpy"
+    )
     assert found[0] == {name: _near(model[name]) for name in found[0]}
 
 

@@ -46,7 +46,7 @@ def rmse(result: Result) -> float:
 
 def saved_rmse(output: Path, dataset: Dataset) -> float:
     x, y = dataset.buffers(len(dataset.test))
-    ids = dataset.test_batch(0, len(x), x, y)
+    ids = dataset.test.read(0, len(x), x, y)
     return float(np.sqrt(np.mean((paramserver.load(output).run_preprocessed(x, ids=ids) - y) ** 2)))
 
 
@@ -56,7 +56,7 @@ async def test_factorization_machine_recovers_interactions_that_a_linear_model_c
     linear = await train(dataset, [{"type": "sparse_linear"}], tmp_path / "linear")
     factored = await train(dataset, FM, tmp_path / "factored")
     print(f"RMSE: linear {rmse(linear):.4f}, factored {rmse(factored):.4f}")
-    assert rmse(linear) > 0.98 * dataset.test_y.std() > 8 * NOISE
+    assert rmse(linear) > 0.98 * dataset.test.labels().std() > 8 * NOISE
     assert rmse(factored) < 1.5 * NOISE
     assert saved_rmse(tmp_path / "factored", dataset) == pytest.approx(rmse(factored), 1e-4)
     assert len(paramserver.load(tmp_path / "factored").rows["0"]) == 3 * 40
@@ -93,7 +93,7 @@ async def test_best_rows_are_restored_with_the_best_weights(
     )
     assert result.restored_epoch == 1
     assert rmse(result) == pytest.approx(saved_rmse(tmp_path, dataset), 1e-4)
-    assert rmse(result) < 1.03 * dataset.test_y.std()
+    assert rmse(result) < 1.03 * dataset.test.labels().std()
 
 
 @pytest.mark.parametrize(("rate", "diverges"), [(0.1, False), (40.0, True)])

@@ -47,13 +47,13 @@ async def main():
             nodes.train("digits", progress=False, **given)
         except ParamserverError as error:
             faults.append([type(error).__name__, str(error)])
-    raw = iris.train_x / iris.transform.factor + iris.transform.mean
+    raw = iris.train.features() / iris.transform.factor + iris.transform.mean
     found = {
         "shown": repr(runs[0]),
         "results": [one.dump() for one in runs],
         "names": runs[2].model.class_names,
         "own": float((runs[1].model.predict_classes(x) == y).mean()),
-        "iris": float((runs[2].model.predict(raw).argmax(axis=1) == iris.train_y).mean()),
+        "iris": float((runs[2].model.predict(raw).argmax(axis=1) == iris.train.labels()).mean()),
         "faults": faults,
     }
     print(json.dumps(found))

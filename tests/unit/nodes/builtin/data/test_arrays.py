@@ -64,7 +64,7 @@ def test_common_array_names_are_accepted(
     arrays = dict(zip((*names, *test_names), (x, y, x[:7], y[:7]), strict=False))
     data = load(path, {"extra": np.zeros(3), **arrays} if names[0] != "arr_0" else arrays)
     assert (data.features, data.outputs) == (4, 3)
-    assert len(data.test_x) == (7 if test_names else 9)
+    assert len(data.test.features()) == (7 if test_names else 9)
 
 
 def test_unknown_array_names_are_listed(path: Path, x: np.ndarray, y: np.ndarray) -> None:
@@ -100,7 +100,9 @@ def test_classes_are_the_distinct_labels(
         [str(label.decode() if isinstance(label, bytes) else label) for label in labels]
     )
     if names:
-        assert [name.removesuffix(".0") for name in expected[y]] == [names[n] for n in data.train_y]
+        assert [name.removesuffix(".0") for name in expected[y]] == [
+            names[n] for n in data.train.labels()
+        ]
 
 
 def test_label_unseen_in_training_is_rejected(path: Path, x: np.ndarray, y: np.ndarray) -> None:
@@ -116,7 +118,7 @@ def test_infinity_is_rejected_in_every_float_dtype(
     path: Path, x: np.ndarray, y: np.ndarray, kind: type[np.floating]
 ) -> None:
     features = x.astype(kind)
-    assert load(path, {"x": features, "y": y.astype(kind)}).train_x.dtype == np.float32
+    assert load(path, {"x": features, "y": y.astype(kind)}).train.features().dtype == np.float32
     features[5, 2] = -np.inf
     assert "array 'x', row 5, column 2: -inf is not a finite" in load_error(
         path, {"x": features, "y": y}
@@ -148,7 +150,7 @@ def test_rescale_pixels_overrides_detection(path: Path, x: np.ndarray, y: np.nda
     numbers = x.astype(np.uint8)
     assert load(path, {"x": numbers, "y": y}, rescale_pixels=True).transform.scale == 1 / 255
     plain = load(path, {"x": numbers, "y": y}, rescale_pixels=False, standardize=False, test=0.0)
-    assert (plain.train_x.dtype, plain.scale) == (np.uint8, 1.0)
+    assert (plain.train.features().dtype, plain.scale) == (np.uint8, 1.0)
     images = np.full((ROWS, 2, 2), 200, np.uint8)
     assert load(path, {"x": images, "y": y}, rescale_pixels=False).transform.mean is not None
 
@@ -178,7 +180,7 @@ def test_channels_last_images_are_converted(path: Path, rng: np.random.Generator
     last = load(path, {"x": images.transpose(0, 2, 3, 1), "y": y}, test=0.0)
     assert (first.shape, first.fingerprint()) == (last.shape, last.fingerprint())
     x = read_inputs(path, last.schema)[0]
-    np.testing.assert_array_equal(x, last.transform.apply(last.train_x))
+    np.testing.assert_array_equal(x, last.transform.apply(last.train.features()))
 
 
 def test_in_memory_dataset_supports_validation_split(path: Path) -> None:
@@ -186,7 +188,11 @@ def test_in_memory_dataset_supports_validation_split(path: Path) -> None:
     recipe: dict[str, Any] = {"data": {"source": "iris"}, "model": {"layers": [{}]}}
     flags = {"data.validation": 0.2, **write_arrays(iris, path)}
     results = load_dataset(load_recipe(recipe, flags=flags, environ={}).config.data)
-    assert (len(results.train_x), len(results.validation_x), len(results.test_x)) == (120, 30, 0)
+    assert (
+        len(results.train.features()),
+        len(results.validation.features()),
+        len(results.test.features()),
+    ) == (120, 30, 0)
 
 
 def test_interrupted_write_leaves_no_file(

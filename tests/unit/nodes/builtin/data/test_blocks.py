@@ -69,10 +69,12 @@ def test_an_epoch_mixes_sorted_classes_and_has_every_row_once(
     assert sorted(x[:, 0]) == list(range(ROWS))
     np.testing.assert_array_equal(y, x[:, 0] * CLASSES // ROWS)
     assert min(np.bincount(y, minlength=CLASSES).min() for _, y in batches) >= 25  # mean 50
-    np.testing.assert_array_equal(data.train_x[data.order(1, 0)], x)
+    np.testing.assert_array_equal(data.train.features()[data.order(1, 0)], x)
     for other in (read(data, 1, 0, ROWS), read(data, 0, 0, ROWS, seed=2)):
         assert (other[0] != x).mean() > 0.9
-    np.testing.assert_array_equal(data.test_x[:, 0], np.arange(ROWS))  # held-out rows keep order
+    np.testing.assert_array_equal(
+        data.test.features()[:, 0], np.arange(ROWS)
+    )  # held-out rows keep order
     assert data.class_counts().tolist() == [ROWS // CLASSES] * CLASSES
     for indices in ([0, ROWS], [-1, 0]):
         with pytest.raises(IndexError):
@@ -126,7 +128,7 @@ def test_sparse_rows_stay_sparse_whatever_the_batches(rng: np.random.Generator) 
     assert sum(block.size for block in data.manifest.blocks) < expected.nbytes / 50
     found, y = read(data, 0, 0, data.examples)
     np.testing.assert_array_equal(found[np.argsort(found[:, 0])], expected[splits == 0])
-    np.testing.assert_array_equal(data.validation_x, expected[splits == 1])
+    np.testing.assert_array_equal(data.validation.features(), expected[splits == 1])
     kept = numbers[splits == 0]
     np.testing.assert_allclose(y, (found[:, :1] - kept.mean()) / kept.std(), atol=1e-5)
     assert data.manifest.targets.variance == pytest.approx((1,))
@@ -174,7 +176,7 @@ def test_ids_stay_with_their_examples(
         np.testing.assert_array_equal(x, y[:, :features])
         seen += y[:, 0].tolist()
     assert sorted(seen) == list(range(2000)) != seen
-    batch = data.test_batch(3, 1900, *data.buffers(1897))
+    batch = data.test.read(3, 1900, *data.buffers(1897))
     assert entries(batch) == expected[3:1900]
     assert batch is not None
     assert entries(batch[10:20]) == expected[13:23]
@@ -190,7 +192,7 @@ def test_reconstruction_targets_are_the_standardized_pixels(rng: np.random.Gener
         data = blocks.finish()
     found, y = read(data, 0, 0, 1000)
     np.testing.assert_array_equal(y, found)
-    np.testing.assert_array_equal(data.train_y[data.order(1, 0)], found)
+    np.testing.assert_array_equal(data.train.labels()[data.order(1, 0)], found)
     assert data.manifest.targets.variance == pytest.approx((1,) * 9)
     assert data.manifest.feature_range == (found.min(), found.max())
 
@@ -199,8 +201,8 @@ def test_blocks_are_safetensors_files() -> None:
     data = sorted_rows()
     block = data.test.blocks[0]
     tensors = load_file(data.store.path(block.hash))
-    np.testing.assert_array_equal(tensors["dense"], data.test_x[: block.rows])
-    np.testing.assert_array_equal(tensors["labels"], data.test_y[: block.rows])
+    np.testing.assert_array_equal(tensors["dense"], data.test.features()[: block.rows])
+    np.testing.assert_array_equal(tensors["labels"], data.test.labels()[: block.rows])
 
 
 def test_augmentation_is_keyed_by_seed_epoch_and_row() -> None:
@@ -209,7 +211,7 @@ def test_augmentation_is_keyed_by_seed_epoch_and_row() -> None:
 
     data = replace(sorted_rows(), augment=augment)
     np.testing.assert_array_equal(read(data, 2, 7, 900)[0][:, 1], data.order(1, 2)[7:900] + 120_000)
-    assert data.train_x[:, 1].max() == data.test_x[:, 1].max() == 0
+    assert data.train.features()[:, 1].max() == data.test.features()[:, 1].max() == 0
 
 
 def test_values_that_are_not_finite_leave_nothing_in_the_cache(tmp_path: Path) -> None:
@@ -230,7 +232,7 @@ def test_text_windows_cross_block_boundaries(tmp_path: Path, rng: np.random.Gene
     data = load_dataset(config)
     assert len(data.train.blocks) == 5
     windows = np.lib.stride_tricks.sliding_window_view(codes, 9)
-    np.testing.assert_array_equal(data.train_x, windows[:, :-1])
+    np.testing.assert_array_equal(data.train.features(), windows[:, :-1])
     x, y = read(data, 3, 0, data.examples)
     np.testing.assert_array_equal(np.c_[x, y[:, -1]], windows[data.order(1, 3)])
 

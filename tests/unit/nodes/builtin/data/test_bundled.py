@@ -19,25 +19,31 @@ def hold_out(labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 def test_digits_matches_scikit_learn() -> None:
     data = load_dataset(DataConfig(source="digits"))
     images, labels = load_digits(return_X_y=True)
-    assert (len(data.train_x), len(data.test_x)) == (1438, 359)
+    assert (len(data.train.features()), len(data.test.features())) == (1438, 359)
     assert (data.shape, data.outputs, data.scale) == ((8, 8), 10, 1 / 16)
     kept, held = hold_out(labels)
-    for x, y, rows in ((data.train_x, data.train_y, kept), (data.test_x, data.test_y, held)):
+    for x, y, rows in (
+        (data.train.features(), data.train.labels(), kept),
+        (data.test.features(), data.test.labels(), held),
+    ):
         assert (x.dtype, y.dtype) == (np.uint8, np.int32)
         np.testing.assert_array_equal(x, images[rows])
         np.testing.assert_array_equal(y, labels[rows])
-    shares = np.bincount(data.test_y) / np.bincount(labels)
+    shares = np.bincount(data.test.labels()) / np.bincount(labels)
     np.testing.assert_allclose(shares, 0.2, atol=0.005)
 
 
 def test_iris_matches_scikit_learn() -> None:
     data = load_dataset(DataConfig(source="iris", standardize=False))
     features, labels = load_iris(return_X_y=True)
-    assert (len(data.train_x), len(data.test_x), data.outputs) == (120, 30, 3)
+    assert (len(data.train.features()), len(data.test.features()), data.outputs) == (120, 30, 3)
     assert data.class_names == ("setosa", "versicolor", "virginica")
-    assert np.bincount(data.test_y).tolist() == [10, 10, 10]
+    assert np.bincount(data.test.labels()).tolist() == [10, 10, 10]
     kept, held = hold_out(labels)
-    for x, y, rows in ((data.train_x, data.train_y, kept), (data.test_x, data.test_y, held)):
+    for x, y, rows in (
+        (data.train.features(), data.train.labels(), kept),
+        (data.test.features(), data.test.labels(), held),
+    ):
         assert (x.dtype, y.dtype) == (np.float32, np.int32)
         np.testing.assert_array_equal(x, features[rows].astype(np.float32))
         np.testing.assert_array_equal(y, labels[rows])
@@ -82,12 +88,12 @@ def test_batch_fills_the_given_buffers() -> None:
     x, y = data.buffers(8)
     rows = np.array([5, 0, 700])
     data.batch(rows, x[:3], y[:3])
-    np.testing.assert_array_equal(x[:3] * 16, data.train_x[rows])
-    np.testing.assert_array_equal(y[:3], data.train_y[rows])
+    np.testing.assert_array_equal(x[:3] * 16, data.train.features()[rows])
+    np.testing.assert_array_equal(y[:3], data.train.labels()[rows])
     assert not x[3:].any()
-    data.test_batch(10, 18, x, y)
-    np.testing.assert_array_equal(x * 16, data.test_x[10:18])
-    np.testing.assert_array_equal(y, data.test_y[10:18])
+    data.test.read(10, 18, x, y)
+    np.testing.assert_array_equal(x * 16, data.test.features()[10:18])
+    np.testing.assert_array_equal(y, data.test.labels()[10:18])
     with pytest.raises(IndexError):
         data.batch(np.array([1438]), x[:1], y[:1])
 

@@ -106,24 +106,24 @@ def test_a_source_must_not_change_while_it_is_read(source: Source) -> None:
 @pytest.mark.parametrize("fault", ["block", "manifest", "truncated", "deleted"])
 def test_a_damaged_dataset_is_rebuilt(source: Source, datasets: Path, fault: str) -> None:
     data = source.load()
-    expected, block = data.train_x, data.store.path(data.train.blocks[0].hash)
+    expected, block = data.train.features(), data.store.path(data.train.blocks[0].hash)
     if fault == "deleted":
         shutil.rmtree(datasets)
     elif fault == "truncated":
         os.truncate(block, 100)
     else:
         damage(block if fault == "block" else data.store.path(data.fingerprint()))
-    np.testing.assert_array_equal(source.load().train_x, expected)
+    np.testing.assert_array_equal(source.load().train.features(), expected)
     source.load()
     assert source.preparations == 2
 
 
 def test_damage_that_is_found_during_a_run(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caching, "MAX_VERIFIED_BYTES", 0)
-    expected, data, later = source.load().train_x, source.load(), source.load()
+    expected, data, later = source.load().train.features(), source.load(), source.load()
     block = data.store.path(data.train.blocks[0].hash)
     damage(block)
-    np.testing.assert_array_equal(data.train_x, expected)
+    np.testing.assert_array_equal(data.train.features(), expected)
     assert source.preparations == 2
     damage(block)
     source.write(seed=1)

@@ -30,30 +30,30 @@ def load_error(directory: Path, text: str | bytes, **keys: object) -> str:
 def test_label_defaults_to_the_last_column(tmp_path: Path) -> None:
     data = load(tmp_path, PLAIN, standardize=False)
     assert (data.name, data.task, data.outputs, data.features) == ("mine", "classification", 3, 2)
-    assert (len(data.train_x), len(data.test_x)) == (24, 6)
-    assert data.train_x.dtype == np.float32
-    assert data.train_y.dtype == np.int32
-    np.testing.assert_array_equal(data.train_x[:, 0] % 3, data.train_y)
-    np.testing.assert_array_equal(data.train_x[:, 1], data.train_x[:, 0] * 0.5)
+    assert (len(data.train.features()), len(data.test.features())) == (24, 6)
+    assert data.train.features().dtype == np.float32
+    assert data.train.labels().dtype == np.int32
+    np.testing.assert_array_equal(data.train.features()[:, 0] % 3, data.train.labels())
+    np.testing.assert_array_equal(data.train.features()[:, 1], data.train.features()[:, 0] * 0.5)
 
 
 def test_label_by_name(tmp_path: Path) -> None:
     data = load(tmp_path, "\ufeff" + NAMED, label="kind", standardize=False)
     assert data.class_names == ("a", "b")
     assert data.features == 2
-    np.testing.assert_array_equal(data.train_x[:, 0] % 2, data.train_y)
+    np.testing.assert_array_equal(data.train.features()[:, 0] % 2, data.train.labels())
 
 
 @pytest.mark.parametrize("label", [0, -3])
 def test_label_by_index_with_detected_header(tmp_path: Path, label: int) -> None:
     data = load(tmp_path, NAMED, label=label)
-    assert len(data.train_x) + len(data.test_x) == 20
+    assert len(data.train.features()) + len(data.test.features()) == 20
 
 
 def test_standardized_features_have_mean_0_and_variance_1(tmp_path: Path) -> None:
     data = load(tmp_path, PLAIN)
-    np.testing.assert_allclose(data.train_x.mean(axis=0), 0, atol=1e-6)
-    np.testing.assert_allclose(data.train_x.std(axis=0), 1, atol=1e-6)
+    np.testing.assert_allclose(data.train.features().mean(axis=0), 0, atol=1e-6)
+    np.testing.assert_allclose(data.train.features().std(axis=0), 1, atol=1e-6)
 
 
 def test_constant_feature_is_left_out(tmp_path: Path) -> None:
@@ -71,17 +71,17 @@ def test_classes_are_sorted(tmp_path: Path) -> None:
 def test_regression(tmp_path: Path) -> None:
     plain = {"standardize": False, "standardize_target": False}
     data = load(tmp_path, PLAIN, task="regression", label=1, **plain)
-    assert data.train_y.shape == (24, 1)
-    assert data.train_y.dtype == np.float32
-    np.testing.assert_array_equal(data.train_y[:, 0], data.train_x[:, 0] * 0.5)
+    assert data.train.labels().shape == (24, 1)
+    assert data.train.labels().dtype == np.float32
+    np.testing.assert_array_equal(data.train.labels()[:, 0], data.train.features()[:, 0] * 0.5)
 
 
 def test_separate_test_file(tmp_path: Path) -> None:
     other = tmp_path / "test.csv"
     other.write_text("1,2,2\n3,4,0\n")
     data = load(tmp_path, PLAIN, test_path=other, standardize=False)
-    assert (len(data.train_x), len(data.test_x)) == (30, 2)
-    assert data.test_y.tolist() == [2, 0]
+    assert (len(data.train.features()), len(data.test.features())) == (30, 2)
+    assert data.test.labels().tolist() == [2, 0]
     other.write_text("1,2,2\n3,4,5\n")
     with pytest.raises(DataError, match=r"test\.csv: line 2: .* label '5'"):
         load(tmp_path, PLAIN, test_path=other)
@@ -148,7 +148,7 @@ def test_error_messages(
 
 def test_line_length_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text, "MAX_LINE_CHARS", 1000)
-    assert len(load(tmp_path, PLAIN * 10).train_x) == 240
+    assert len(load(tmp_path, PLAIN * 10).train.features()) == 240
     with (tmp_path / "mine.csv").open("wb") as file:
         file.truncate(1 << 40)  # a sparse file of 1 TiB
     with pytest.raises(DataError, match=r"mine\.csv: a line exceeds"):

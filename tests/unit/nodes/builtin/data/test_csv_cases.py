@@ -36,7 +36,7 @@ def load(directory: Path, content: str | bytes, name: str = "mine.csv", **keys: 
 def test_constant_column_standardizes_to_zero(tmp_path: Path, constant: float, rows: int) -> None:
     text = "".join(f"{constant!r},{i % 7},{i % 2}\n" for i in range(rows))
     data = load(tmp_path, text, test=0.0, pipeline=[{"type": "standardize", "columns": [0, 1]}])
-    assert not data.train_x[:, 0].any()
+    assert not data.train.features()[:, 0].any()
     assert read_inputs([[14.63, 1]], data.schema)[0][0, 0] == 0
 
 
@@ -69,7 +69,7 @@ def test_class_names_are_preserved(
     data = load(tmp_path, table(labels), test=0.0)
     assert data.class_names == names
     given = [labels[i % len(labels)].strip().removesuffix(".0") for i in range(ROWS)]
-    assert [names[code] for code in data.train_y] == given
+    assert [names[code] for code in data.train.labels()] == given
 
 
 @pytest.mark.parametrize("missing", ["", "nan", "NA", "?"])
@@ -77,7 +77,7 @@ def test_missing_label_error_names_the_line(tmp_path: Path, missing: str) -> Non
     text = table(("0.0", "1.0", "2.0")) + f"1,2,3,{missing}\n"
     with pytest.raises(DataError, match=r"line 32: missing label in column 'colour'"):
         load(tmp_path, text)
-    assert len(load(tmp_path, text, missing="drop", test=0.0).train_x) == ROWS
+    assert len(load(tmp_path, text, missing="drop", test=0.0).train.features()) == ROWS
 
 
 @pytest.mark.parametrize(
@@ -95,13 +95,16 @@ def test_header_detection(
     tmp_path: Path, header: str, named: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = load(tmp_path, table(("0", "1", "2"), header), test=0.0)
-    assert (len(data.train_x), data.outputs) == (ROWS, 3)
+    assert (len(data.train.features()), data.outputs) == (ROWS, 3)
     assert data.schema.tabular.named is named
     warned = "data.header = false" in capsys.readouterr().err
     assert warned is any(part.isdecimal() for part in header.split(","))
     if header == "0,1,2,3":
         text = table(("0", "1", "2"), header)
-        assert len(load(tmp_path, text, header=False, classes=9, test=0.0).train_x) == ROWS + 1
+        assert (
+            len(load(tmp_path, text, header=False, classes=9, test=0.0).train.features())
+            == ROWS + 1
+        )
 
 
 @pytest.mark.parametrize(
@@ -129,10 +132,10 @@ def test_delimiter_encoding_and_compression_are_detected(
 ) -> None:
     data = load(tmp_path, content, name, standardize=False, test=0.0, **keys)
     assert data.name == "mine"
-    np.testing.assert_array_equal(data.train_x, NUMBERS.astype(np.float32))
-    assert [data.class_names[code] for code in data.train_y[:3]] == list(COLOURS)
+    np.testing.assert_array_equal(data.train.features(), NUMBERS.astype(np.float32))
+    assert [data.class_names[code] for code in data.train.labels()[:3]] == list(COLOURS)
     np.testing.assert_array_equal(
-        read_inputs(tmp_path / name, data.schema, **keys)[0], data.train_x
+        read_inputs(tmp_path / name, data.schema, **keys)[0], data.train.features()
     )
 
 
@@ -142,7 +145,7 @@ def test_multiline_fields_do_not_confuse_detection(tmp_path: Path, lines: int) -
     rows = "".join(f'{i * 3 % 7},{i % 5},"{text}",{"xy"[i % 2]}\n' for i in range(ROWS))
     for content in (f"id,a,body,y\n{rows}", rows):
         data = load(tmp_path, content, test=0.0)
-        assert (len(data.train_x), len(data.schema.tabular.names)) == (ROWS, 4)
+        assert (len(data.train.features()), len(data.schema.tabular.names)) == (ROWS, 4)
 
 
 def test_wrong_encoding_error_and_override(tmp_path: Path) -> None:
@@ -174,13 +177,13 @@ def test_decimal_commas_after_the_sample(tmp_path: Path) -> None:
         f"{i % 9};{'0' if i < 150 else f'{i % 7},2'};{'xy'[i % 2]}\n" for i in range(200)
     )
     data = load(tmp_path, f"wind;rain;label\n{rows}", standardize=False, test=0.0)
-    np.testing.assert_allclose(data.train_x[[0, 149, 150, 199], 1], [0, 0, 3.2, 3.2])
+    np.testing.assert_allclose(data.train.features()[[0, 149, 150, 199], 1], [0, 0, 3.2, 3.2])
 
 
 def test_decimal_key_resolves_ambiguous_commas(tmp_path: Path) -> None:
     prices = "".join(f"1,{300 + i};{i % 5};{'xy'[i % 2]}\n" for i in range(ROWS))
     data = load(tmp_path, f"price;size;label\n{prices}", decimal=",", standardize=False, test=0.0)
-    np.testing.assert_allclose(data.train_x[:3, 0], [1.3, 1.301, 1.302], rtol=1e-6)
+    np.testing.assert_allclose(data.train.features()[:3, 0], [1.3, 1.301, 1.302], rtol=1e-6)
 
 
 def test_drop_accepts_comma_separated_indices(tmp_path: Path) -> None:

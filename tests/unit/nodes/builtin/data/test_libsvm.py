@@ -25,9 +25,9 @@ def load(path: Path, text: str | bytes = ROWS, **keys: object) -> Dataset:
 def test_omitted_features_are_zero(tmp_path: Path, name: str) -> None:
     pack = {".gz": gzip.compress, ".bz2": bz2.compress}.get(Path(name).suffix, bytes)
     data = load(tmp_path / name, pack(ROWS.encode()))
-    assert data.train_x.tolist() == [[0.5, 0, 0.5], [0, 1, 0], [0, 0, 0], [1, 0, -1]]
+    assert data.train.features().tolist() == [[0.5, 0, 0.5], [0, 1, 0], [0, 0, 0], [1, 0, -1]]
     assert data.class_names == ("-1", "1")
-    assert data.train_y.tolist() == [1, 0, 0, 1]
+    assert data.train.labels().tolist() == [1, 0, 0, 1]
 
 
 def test_other_files_use_the_training_features(tmp_path: Path) -> None:
@@ -36,7 +36,10 @@ def test_other_files_use_the_training_features(tmp_path: Path) -> None:
     more.write_text("1 3:1 9:1\n")
     keys = {"test_path": fewer, "validation_path": more}
     data = load(tmp_path / "a.data", "-1 0:1\n1 3:1\n", source="libsvm", **keys)
-    assert (data.test_x.tolist(), data.validation_x.tolist()) == ([[1, 0]], [[0, 1]])
+    assert (data.test.features().tolist(), data.validation.features().tolist()) == (
+        [[1, 0]],
+        [[0, 1]],
+    )
     x, y = read_inputs(more, data.schema, labeled=True)
     assert (x.tolist(), y.tolist()) == ([[0, 1]], [1])
     # The source comes from the model's recipe.

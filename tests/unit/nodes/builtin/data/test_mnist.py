@@ -43,7 +43,12 @@ def directory(tmp_path: Path) -> Path:
 
 def test_reads_raw_and_gzipped_files(directory: Path) -> None:
     raw = load_dataset(DataConfig(source="mnist", path=directory))
-    assert (len(raw.train_x), len(raw.test_x), raw.shape, raw.outputs) == (20, 5, (4, 3), 10)
+    assert (len(raw.train.features()), len(raw.test.features()), raw.shape, raw.outputs) == (
+        20,
+        5,
+        (4, 3),
+        10,
+    )
     for path in directory.iterdir():
         Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes()))
         path.unlink()
@@ -63,11 +68,11 @@ def test_validation_labels_are_found_by_file_name(directory: Path, tmp_path: Pat
     (other / "mine.labels.idx1-ubyte.gz").write_bytes(labels)
     for path in (other, images):
         data = load_dataset(config.model_copy(update={"validation_path": path}))
-        np.testing.assert_array_equal(data.validation_x, data.train_x)
-        np.testing.assert_array_equal(data.validation_y, data.train_y)
+        np.testing.assert_array_equal(data.validation.features(), data.train.features())
+        np.testing.assert_array_equal(data.validation.labels(), data.train.labels())
     # The MNIST directory has two image files, of which the test images are used.
     data = load_dataset(config.model_copy(update={"validation_path": directory}))
-    np.testing.assert_array_equal(data.validation_x, data.test_x)
+    np.testing.assert_array_equal(data.validation.features(), data.test.features())
     images.write_bytes(idx(np.zeros((20, 3, 3))))
     with pytest.raises(DataError, match="image size"):
         load_dataset(config)
@@ -178,7 +183,7 @@ def test_download_is_cached(tmp_path: Path, mirror: str, monkeypatch: pytest.Mon
     assert mnist_module.download(cache, (mirror,)) == cache
     assert sorted(path.name for path in cache.iterdir()) == sorted(small())
     assert mnist_module.download(cache, ()) == cache
-    assert len(load_dataset(DataConfig(source="mnist")).train_x) == 20
+    assert len(load_dataset(DataConfig(source="mnist")).train.features()) == 20
 
 
 def test_complete_cache_need_not_be_writable(
@@ -299,12 +304,12 @@ def test_unwritable_cache_error(tmp_path: Path) -> None:
 
 def test_real_mnist_has_the_published_checksums(data_dir: Path) -> None:
     data = load_dataset(DataConfig(source="mnist", path=data_dir / "mnist"))
-    assert (len(data.train_x), len(data.test_x)) == (60_000, 10_000)
+    assert (len(data.train.features()), len(data.test.features())) == (60_000, 10_000)
     assert data.shape == (28, 28)
-    labels = idx(data.test_y)
+    labels = idx(data.test.labels())
     checksum = mnist_module.CHECKSUMS["t10k-labels-idx1-ubyte"]
     assert hashlib.sha256(labels).hexdigest() == checksum
-    images = idx(data.test_x.reshape(-1, 28, 28))
+    images = idx(data.test.features().reshape(-1, 28, 28))
     checksum = mnist_module.CHECKSUMS["t10k-images-idx3-ubyte"]
     assert hashlib.sha256(images).hexdigest() == checksum
     original, classes = (  # the blocks are shuffled
@@ -313,5 +318,5 @@ def test_real_mnist_has_the_published_checksums(data_dir: Path) -> None:
     )
     checksum = mnist_module.CHECKSUMS["train-images-idx3-ubyte"]
     assert hashlib.sha256(idx(original)).hexdigest() == checksum
-    stored = sorted(zip(map(bytes, data.train_x), data.train_y, strict=True))
+    stored = sorted(zip(map(bytes, data.train.features()), data.train.labels(), strict=True))
     assert stored == sorted(zip(map(bytes, original), classes, strict=True))

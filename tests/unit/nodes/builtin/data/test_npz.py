@@ -38,15 +38,15 @@ def path(tmp_path: Path) -> Path:
 
 def test_split_is_stratified(path: Path) -> None:
     data = load(path, {"x": X, "y": Y}, standardize=False)
-    assert (len(data.train_x), len(data.test_x), data.outputs) == (16, 4, 4)
-    np.testing.assert_array_equal(data.train_x[:, 0] // 3 % 4, data.train_y)
+    assert (len(data.train.features()), len(data.test.features()), data.outputs) == (16, 4, 4)
+    np.testing.assert_array_equal(data.train.features()[:, 0] // 3 % 4, data.train.labels())
 
 
 def test_images_are_flattened_and_stay_uint8(path: Path) -> None:
     pixels = np.arange(20 * 4, dtype=np.uint8).reshape(20, 2, 2) + np.uint8(99)
     data = load(path, {"x": pixels, "y": Y, "x_test": pixels[:5], "y_test": Y[:5]})
-    assert (data.shape, data.features, len(data.test_x)) == ((2, 2), 4, 5)
-    assert data.train_x.dtype == np.uint8
+    assert (data.shape, data.features, len(data.test.features())) == ((2, 2), 4, 5)
+    assert data.train.features().dtype == np.uint8
     x, y = data.buffers(2)
     data.batch(np.array([3, 1]), x, y)
     np.testing.assert_allclose(x, pixels.reshape(20, 4)[[3, 1]] / np.float32(255), rtol=1e-6)
@@ -56,20 +56,20 @@ def test_images_are_flattened_and_stay_uint8(path: Path) -> None:
 def test_fortran_order_and_big_endian(path: Path) -> None:
     first = load(path, {"x": np.asfortranarray(X), "y": Y.astype(">i4")}, test=0.0)
     second = load(path, {"x": X, "y": Y}, test=0.0)
-    np.testing.assert_array_equal(first.train_x, second.train_x)
+    np.testing.assert_array_equal(first.train.features(), second.train.features())
     assert first.fingerprint() == second.fingerprint()
 
 
 def test_multi_target_regression(path: Path) -> None:
     data = load(path, {"x": X, "y": X[:, :2]}, task="regression")
     assert data.outputs == 2
-    assert data.train_y.dtype == np.float32
+    assert data.train.labels().dtype == np.float32
 
 
 def test_separate_test_file(path: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.npz"
     np.savez(other, x=X[:3], y=Y[:3])
-    assert len(load(path, {"x": X, "y": Y}, test_path=other).test_x) == 3
+    assert len(load(path, {"x": X, "y": Y}, test_path=other).test.features()) == 3
     np.savez(other, x=X[:3, :2], y=Y[:3])
     assert "shape differs" in load_error(path, {"x": X, "y": Y}, test_path=other)
 
@@ -77,8 +77,12 @@ def test_separate_test_file(path: Path, tmp_path: Path) -> None:
 def test_validation_arrays_in_the_same_file(path: Path) -> None:
     arrays = {"x": X, "y": Y, "x_validation": X[:5], "y_validation": Y[:5]}
     data = load(path, arrays, test=0.5)
-    assert (len(data.train_x), len(data.validation_x), len(data.test_x)) == (12, 5, 8)
-    np.testing.assert_array_equal(data.validation_y, Y[:5])
+    assert (
+        len(data.train.features()),
+        len(data.validation.features()),
+        len(data.test.features()),
+    ) == (12, 5, 8)
+    np.testing.assert_array_equal(data.validation.labels(), Y[:5])
     del arrays["y_validation"]
     assert "no array 'y_validation' (" in load_error(path, arrays)
 
@@ -254,7 +258,7 @@ def test_compression_ratio_is_limited(path: Path, monkeypatch: pytest.MonkeyPatc
     np.savez_compressed(
         path, x=np.zeros((1 << 18, 1), np.uint8), y=np.arange(1 << 18, dtype=np.uint8) % 2
     )
-    assert len(load_dataset(DataConfig(path=path)).train_x) > 1 << 17
+    assert len(load_dataset(DataConfig(path=path)).train.features()) > 1 << 17
     np.savez_compressed(path, x=np.zeros((1 << 21, 1), np.uint8), y=np.zeros(1 << 21, np.uint8))
     with pytest.raises(DataError, match=r"'x' exceeds .* numpy\.savez"):
         load_dataset(DataConfig(path=path))

@@ -45,7 +45,7 @@ def test_every_format_keeps_all_64_bits(tmp_path: Path, suffix: str, first: int)
             path.write_text("\n".join(map(json.dumps, pa.table(table, types).to_pylist())))
     data = load_dataset(DataConfig(path=path, test_path=path, pipeline=(Step("ids", "*"),)))
     assert entries(data.batch(np.arange(4), *data.buffers(4))) == expected
-    assert entries(data.test_batch(0, 4, *data.buffers(4))) == expected
+    assert entries(data.test.read(0, 4, *data.buffers(4))) == expected
     assert read_entries(path, data.schema) == expected
 
 

@@ -18,7 +18,11 @@ ROWS = 400
 def score(data: Dataset) -> float:
     """Return the test accuracy or R² of a linear model."""
     linear = Ridge() if data.task == "regression" else LogisticRegression(C=10, max_iter=500)
-    return float(linear.fit(data.train_x, data.train_y).score(data.test_x, data.test_y))
+    return float(
+        linear.fit(data.train.features(), data.train.labels()).score(
+            data.test.features(), data.test.labels()
+        )
+    )
 
 
 @pytest.fixture
@@ -35,7 +39,7 @@ def test_a_value_unlike_any_in_training_does_no_harm(
     other = tmp_path / "later.csv"
     other.write_text(csv_text({**table, "fee": [later, *table["fee"][1:]]}))
     data = load_text(tmp_path / "a.csv", csv_text(table), task="regression", test_path=other)
-    assert np.abs(data.test_x).max() < 5
+    assert np.abs(data.test.features()).max() < 5
     assert score(data) > 0.99
 
 
@@ -97,7 +101,7 @@ def test_sparse_rows_stay_sparse_and_unscaled(tmp_path: Path, stride: int) -> No
     lines = (f"{row[0]} {' '.join(f'{index * stride}:1' for index in row)}\n" for row in rows)
     data = load_text(tmp_path / "a.libsvm", "".join(lines))
     assert (data.features, data.manifest.sparse_width) == (20, 20)
-    assert set(np.unique(data.train_x)) == {0, 1}
+    assert set(np.unique(data.train.features())) == {0, 1}
     assert score(data) == 1
 
 

@@ -80,7 +80,7 @@ def test_json_lines_matches_csv(tmp_path: Path) -> None:
     compressed = tmp_path / "rows.jsonl.gz"
     compressed.write_bytes(gzip.compress(lines.read_bytes()))
     assert load(compressed).fingerprint() == load(table).fingerprint()
-    assert len(load(lines, test_path=table).test_x) == 40
+    assert len(load(lines, test_path=table).test.features()) == 40
 
 
 def test_json_null_and_absent_keys_are_missing_values(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_json_null_and_absent_keys_are_missing_values(tmp_path: Path) -> None:
     del short[2]["count"]
     path = write_lines(tmp_path / "rows.jsonl", short)
     assert "line 2: missing value in column 'width'" in load_error(path, missing="error")
-    assert len(load(path, missing="drop", test=0.0).train_x) == 38
+    assert len(load(path, missing="drop", test=0.0).train.features()) == 38
 
 
 def test_parquet_matches_csv(arrow: Any, tmp_path: Path) -> None:

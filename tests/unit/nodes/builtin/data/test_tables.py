@@ -37,7 +37,7 @@ def load_error(directory: Path, content: str, **keys: object) -> str:
 def test_default_features(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = load(tmp_path, PEOPLE, test=0.0)
     assert "left out: column 'name' looks like an ID or a name" in capsys.readouterr().err
-    features = dict(zip(feature_names(data.schema), data.train_x.T, strict=True))
+    features = dict(zip(feature_names(data.schema), data.train.features().T, strict=True))
     assert features["sex=m"].tolist() == [1, 0] * 30
     assert features["age"].std() == pytest.approx(1, abs=1e-5)
     assert "joined:weekday" in features
@@ -46,7 +46,7 @@ def test_default_features(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_booleans_are_numeric(tmp_path: Path) -> None:
     text = "a,b,label\n" + "TRUE,1,x\nfalse,2,y\n" * 9
     data = load(tmp_path, text, standardize=False, test=0.0)
-    assert data.train_x[:2].tolist() == [[1, 1], [0, 2]]
+    assert data.train.features()[:2].tolist() == [[1, 1], [0, 2]]
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_missing_value_policies(tmp_path: Path, capsys: pytest.CaptureFixture[st
     data = load(tmp_path, WITH_MISSING, standardize=False, test=0.0)
     assert "imputed missing values in 'b' (3 rows), 'a' (1 row)" in capsys.readouterr().err
     b = [i * 0.5 for i in range(30) if i % 10]
-    np.testing.assert_allclose(data.train_x[[0, 10, 20], 1], np.mean(b), rtol=1e-6)
+    np.testing.assert_allclose(data.train.features()[[0, 10, 20], 1], np.mean(b), rtol=1e-6)
     assert len(load(tmp_path, WITH_MISSING, missing="drop", test=0.0).train) == 25
     assert "left out 5 of 30 rows with missing values" in capsys.readouterr().err
     assert "no row remains" in load_error(tmp_path, "a,b,c\n1,,0\n,1,1\n", missing="drop")
@@ -109,8 +109,8 @@ def test_every_row_is_used_or_counted(
     keys = {"pipeline": [{"type": "log"}, {"type": "passthrough"}], "test": 0.0}
     data = load(tmp_path, "".join(["a,y\n", *lines]), on_error="skip", **keys)
     kept = [i + 1 for i in range(100) if i not in (10, 20, 30, 31, 90)]
-    np.testing.assert_allclose(np.exp(data.train_x[:, 0]), kept, rtol=1e-5)
-    assert data.train_y.tolist() == [(a - 1) % 2 for a in kept]
+    np.testing.assert_allclose(np.exp(data.train.features()[:, 0]), kept, rtol=1e-5)
+    assert data.train.labels().tolist() == [(a - 1) % 2 for a in kept]
     notes = capsys.readouterr().err.replace(f"{tmp_path}/mine.csv: ", "")
     assert "skipped 1 of 100 rows" in notes
     assert "left out 2 of 99 rows without a label, such as line 22" in notes
@@ -122,7 +122,7 @@ def test_pixels_keep_their_positions(tmp_path: Path) -> None:
     text = "edge,a,b,label\n" + "0,255,0,x\n0,,51,y\n0,51,102,x\n" * 9
     data = load(tmp_path, text, rescale_pixels=True, test=0.0)
     np.testing.assert_allclose(
-        data.train_x[:3], [[0, 1, 0], [0, 0.6, 0.2], [0, 0.2, 0.4]], rtol=1e-6
+        data.train.features()[:3], [[0, 1, 0], [0, 0.6, 0.2], [0, 0.2, 0.4]], rtol=1e-6
     )
 
 
@@ -130,10 +130,10 @@ def test_pipeline_is_fitted_on_training_rows_only(tmp_path: Path) -> None:
     text = csv_text({"a": np.arange(50) ** 2, "b": [f"v{i}" for i in range(50)], "y": [0, 1] * 25})
     steps = [{"type": "standardize", "columns": "a"}, {"type": "one_hot", "columns": "b"}]
     data = load(tmp_path, text, pipeline=steps, test=0.3, validation=0.3)
-    assert data.train_x[:, 0].mean() == pytest.approx(0, abs=1e-6)
+    assert data.train.features()[:, 0].mean() == pytest.approx(0, abs=1e-6)
     assert data.features == 1 + len(data.train)
-    assert not data.test_x[:, 1:].any()
-    assert not data.validation_x[:, 1:].any()
+    assert not data.test.features()[:, 1:].any()
+    assert not data.validation.features()[:, 1:].any()
 
 
 DAYS = [f"{day:02}/{month:02}/2024" for day in range(1, 13) for month in range(1, 13)]
@@ -209,7 +209,7 @@ def test_large_table_is_parsed_once_and_fitted_on_a_uniform_sample(
     steps = [{"type": "standardize"}]
     data = load(tmp_path, text, pipeline=steps)
     assert (len(parsed), data.class_names) == (1, ("x", "y", "z"))
-    assert 0 < abs(data.train_x.mean(dtype=np.float64)) < 0.01
+    assert 0 < abs(data.train.features().mean(dtype=np.float64)) < 0.01
     monkeypatch.setattr(rows, "CHUNK_BYTES", 10_000)
     other = load_text(tmp_path / "other.csv", text, pipeline=steps)
     assert other.fingerprint() == data.fingerprint()

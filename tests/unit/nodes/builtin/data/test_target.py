@@ -25,16 +25,18 @@ def prices(directory: Path, **keys: object) -> Dataset:
 
 def test_targets_are_standardized_with_training_statistics(tmp_path: Path) -> None:
     data, plain = prices(tmp_path), prices(tmp_path, standardize_target=False)
-    assert data.train_y[:, 0].mean() == pytest.approx(0, abs=1e-6)
-    assert data.train_y[:, 0].std() == pytest.approx(1)
-    assert not data.train_y[:, 1].any(), "a constant is exactly 0"
+    assert data.train.labels()[:, 0].mean() == pytest.approx(0, abs=1e-6)
+    assert data.train.labels()[:, 0].std() == pytest.approx(1)
+    assert not data.train.labels()[:, 1].any(), "a constant is exactly 0"
     assert data.schema.target is not None
     for scaled, original in (
-        (data.train_y, plain.train_y),
-        (data.validation_y, plain.validation_y),
+        (data.train.labels(), plain.train.labels()),
+        (data.validation.labels(), plain.validation.labels()),
     ):
         np.testing.assert_allclose(data.schema.target.inverse(scaled), original, rtol=1e-6)
-    np.testing.assert_allclose(data.schema.target.inverse(data.test_y), plain.test_y, rtol=1e-6)
+    np.testing.assert_allclose(
+        data.schema.target.inverse(data.test.labels()), plain.test.labels(), rtol=1e-6
+    )
     assert plain.schema.target is None
     assert data.fingerprint() != plain.fingerprint()
 

@@ -47,9 +47,12 @@ def test_target_is_the_next_character(tmp_path: Path) -> None:
 
 def test_last_tenth_is_the_validation_split(tmp_path: Path) -> None:
     data, end = load(write_text(tmp_path), context_length=8), int(len(TEXT) * 0.9)
-    assert (len(data.test_x), len(data.validation_x)) == (0, (len(TEXT) - end - 1) // 8)
+    assert (len(data.test.features()), len(data.validation.features())) == (
+        0,
+        (len(TEXT) - end - 1) // 8,
+    )
     x, y = data.buffers(2)
-    data.validation_batch(1, 3, x, y)
+    data.validation.read(1, 3, x, y)
     assert as_text(data, x.reshape(-1)) == TEXT[end + 8 : end + 24]
     assert as_text(data, y.reshape(-1)) == TEXT[end + 9 : end + 25]
     assert data.order(5, 3).max() + 8 < end  # no training target is in the held-out text
@@ -66,20 +69,20 @@ def test_window_sampling_depends_only_on_seed_and_epoch(tmp_path: Path) -> None:
     assert (data.order(1, 2) != data.order(1, 3)).any()
     assert (data.order(1, 2) != data.order(2, 2)).any()
     every = np.concatenate([data.order(1, epoch) for epoch in range(40)])
-    assert len(np.unique(every)) == len(data.train_x)  # every offset is sampled
+    assert len(np.unique(every)) == len(data.train.features())  # every offset is sampled
     assert load(path, context_length=8).examples == (int(len(TEXT) * 0.9) - 1) // 8
     assert data.fingerprint() == again.fingerprint() != load(path, context_length=8).fingerprint()
 
 
 def test_non_text_datasets_use_a_permutation() -> None:
     data = load_dataset(DataConfig(source="iris"))
-    assert (data.order(7, 3) == permutation(7, 3, len(data.train_x))).all()
+    assert (data.order(7, 3) == permutation(7, 3, len(data.train.features()))).all()
 
 
 def test_the_training_text_is_stored_once(tmp_path: Path) -> None:
     data = load(write_text(tmp_path, TEXT * 100), context_length=64)
     assert sum(block.size for block in data.train.blocks) < len(TEXT) * 100
-    assert data.class_counts().sum() == len(data.train_x)
+    assert data.class_counts().sum() == len(data.train.features())
 
 
 def test_directory_is_concatenated_by_file_name(tmp_path: Path) -> None:
@@ -88,14 +91,14 @@ def test_directory_is_concatenated_by_file_name(tmp_path: Path) -> None:
     write_text(tmp_path, b"\xff", "notes.md")
     data = load(tmp_path, context_length=4, validation=0.0)
     assert data.class_names == ("\n", "a", "b", "é")
-    assert (data.train_x[0][0], data.train_y[-1][-1]) == (1, 2)
+    assert (data.train.features()[0][0], data.train.labels()[-1][-1]) == (1, 2)
 
 
 def test_separate_validation_and_test_files(tmp_path: Path) -> None:
     path, other = write_text(tmp_path), write_text(tmp_path, TEXT[:100], "b.txt")
     data = load(path, context_length=8, validation_path=other, test_path=other)
-    assert len(data.validation_x) == len(data.test_x) == 99 // 8
-    assert len(data.train_x) == len(TEXT) - 8
+    assert len(data.validation.features()) == len(data.test.features()) == 99 // 8
+    assert len(data.train.features()) == len(TEXT) - 8
     unknown = write_text(tmp_path, TEXT[:100] + "\nTür", "c.txt")
     with pytest.raises(DataError, match=r"c\.txt: line 7: character 'ü'"):
         load(path, context_length=8, test_path=unknown)

@@ -22,21 +22,27 @@ def rows_of(*parts: np.ndarray) -> list[tuple[float, ...]]:
 def test_validation_split_is_stratified() -> None:
     plain = load_dataset(DataConfig(source="digits"))
     data = load_dataset(DataConfig(source="digits", validation=0.25))
-    assert (len(data.train_x), len(data.validation_x), len(data.test_x)) == (1079, 359, 359)
+    assert (
+        len(data.train.features()),
+        len(data.validation.features()),
+        len(data.test.features()),
+    ) == (1079, 359, 359)
     assert repr(data).startswith(
         "<Dataset digits: 1,079 training, 359 validation and 359 test rows"
     )
-    assert rows_of(data.train_x, data.validation_x) == rows_of(plain.train_x)
-    np.testing.assert_array_equal(data.test_x, plain.test_x)
-    shares = np.bincount(data.validation_y) / np.bincount(plain.train_y)
+    assert rows_of(data.train.features(), data.validation.features()) == rows_of(
+        plain.train.features()
+    )
+    np.testing.assert_array_equal(data.test.features(), plain.test.features())
+    shares = np.bincount(data.validation.labels()) / np.bincount(plain.train.labels())
     np.testing.assert_allclose(shares, 0.25, atol=0.005)
-    assert len(plain.validation_x) == 0
+    assert len(plain.validation.features()) == 0
 
 
 def test_the_split_is_fixed_and_the_fingerprint_covers_it() -> None:
     first = load_dataset(DataConfig(source="digits", validation=0.25))
     again = load_dataset(DataConfig(source="digits", validation=0.25))
-    np.testing.assert_array_equal(first.validation_x, again.validation_x)
+    np.testing.assert_array_equal(first.validation.features(), again.validation.features())
     fingerprints = {
         load_dataset(DataConfig(source="digits", validation=share)).fingerprint()
         for share in (0.0, 0.25, 0.3)
@@ -49,9 +55,9 @@ def test_validation_rows_are_excluded_from_normalization(tmp_path: Path) -> None
     path = tmp_path / "mine.csv"
     path.write_text("".join(f"{row**2},{row % 2}\n" for row in range(40)))
     data = load_dataset(DataConfig(path=path, validation=0.5))
-    assert len(data.validation_x) == 16
-    assert data.train_x.mean() == pytest.approx(0, abs=1e-6)
-    assert abs(data.validation_x.mean()) > 1e-3
+    assert len(data.validation.features()) == 16
+    assert data.train.features().mean() == pytest.approx(0, abs=1e-6)
+    assert abs(data.validation.features().mean()) > 1e-3
 
 
 def npz(path: Path, x: np.ndarray, y: np.ndarray) -> None:
@@ -71,9 +77,9 @@ def test_validation_rows_from_a_separate_file(tmp_path: Path, write: object) -> 
     write(paths[1], x[:3], y[:3])
     config = DataConfig(path=paths[0], validation_path=paths[1], test=0.0)
     data = load_dataset(config)
-    assert (len(data.train_x), len(data.validation_x)) == (20, 3)
-    np.testing.assert_array_equal(data.validation_x, data.train_x[:3])
-    np.testing.assert_array_equal(data.validation_y, [0, 1, 2])
+    assert (len(data.train.features()), len(data.validation.features())) == (20, 3)
+    np.testing.assert_array_equal(data.validation.features(), data.train.features()[:3])
+    np.testing.assert_array_equal(data.validation.labels(), [0, 1, 2])
     write(paths[1], x[:3], y[:3] + 2)
     with pytest.raises(
         DataError, match=r"validation\.\w+: .*(line 2|row 1): .*label '?3'?(, which)? is"
@@ -106,9 +112,9 @@ def test_a_worker_evaluates_the_split_it_is_asked_for() -> None:
     swapped = from_arrays(
         data.name,
         data.schema,
-        train=(data.train_x, data.train_y),
-        validation=(data.test_x, data.test_y),
-        test=(data.validation_x, data.validation_y),
+        train=(data.train.features(), data.train.labels()),
+        validation=(data.test.features(), data.test.labels()),
+        test=(data.validation.features(), data.validation.labels()),
     )
     tested = compute_on(swapped).evaluate(weights, 0, 24)
     assert deserialize_state(tested.measured, data.schema).rows == 24, (

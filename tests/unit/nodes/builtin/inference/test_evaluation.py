@@ -27,7 +27,7 @@ def iris_model(tmp_path: Path) -> Path:
     document = {"data": {"source": "iris"}, "model": {"layers": [{}]}}
     recipe = load_recipe(document, environ={}).config
     iris = load_dataset(recipe.data)
-    fitted = LogisticRegression().fit(iris.train_x, iris.train_y)
+    fitted = LogisticRegression().fit(iris.train.features(), iris.train.labels())
     weights = np.append(fitted.coef_.T, fitted.intercept_).astype(np.float32)
     path, model = tmp_path / "iris.safetensors", Model.for_dataset(recipe.model, iris)
     write_model(path, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
@@ -44,11 +44,11 @@ def test_library_matches_the_command(iris_model: Path, capsys: pytest.CaptureFix
 
 def test_arrays_match_the_same_data_in_a_file(iris_model: Path, tmp_path: Path) -> None:
     iris = load_dataset(DataConfig(source="iris"))
-    x = iris.train_x / iris.transform.factor + iris.transform.mean
-    np.savez(tmp_path / "iris.npz", x=x, y=iris.train_y)
+    x = iris.train.features() / iris.transform.factor + iris.transform.mean
+    np.savez(tmp_path / "iris.npz", x=x, y=iris.train.labels())
     model = nodes.load(iris_model)
     from_file = nodes.evaluate(model, tmp_path / "iris.npz", device="numpy")
-    from_arrays = nodes.evaluate(model, (x, iris.train_y), device="numpy")
+    from_arrays = nodes.evaluate(model, (x, iris.train.labels()), device="numpy")
     assert from_arrays == {**from_file, "data": None}
     assert from_arrays["accuracy"] > 0.9
 
@@ -86,7 +86,7 @@ def test_model_trained_on_an_in_memory_dataset_has_a_test_split(tmp_path: Path) 
     write_model(path, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
     (tmp_path / "result.json").write_text(json.dumps({"settings": recipe.dump()}))
     metrics = nodes.evaluate(tmp_path, device="numpy")
-    x = iris.test_x / iris.transform.factor + iris.transform.mean
-    expected = nodes.evaluate(tmp_path, (x, iris.test_y), device="numpy")
+    x = iris.test.features() / iris.transform.factor + iris.transform.mean
+    expected = nodes.evaluate(tmp_path, (x, iris.test.labels()), device="numpy")
     assert metrics["rows"] == 30
     assert metrics["loss"] == pytest.approx(expected["loss"], rel=1e-5)

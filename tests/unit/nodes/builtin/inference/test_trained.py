@@ -73,8 +73,8 @@ def test_predictions_match_the_training_loss(tmp_path: Path, standardized: Datas
     learner = Learner(open_engine("numpy"), model.model, 60)
     total = 0.0
     for x, y in (
-        (standardized.train_x, standardized.train_y),
-        (standardized.test_x, standardized.test_y),
+        (standardized.train.features(), standardized.train.labels()),
+        (standardized.test.features(), standardized.test.labels()),
     ):
         total += learner.evaluate(model.weights, x, y).sums["loss"]  # type: ignore[arg-type]
     picked = probabilities[np.arange(60), ["abc".index(name) for name in names]]
@@ -358,7 +358,7 @@ def test_training_data_is_found_via_the_run_directory(tmp_path: Path) -> None:
         ("result.json", {"settings": settings}),
     ):
         (tmp_path / name).write_text(json.dumps(document))
-        assert len(_load_recipe_dataset(nodes.load(path), None).test_x) == 12
+        assert len(_load_recipe_dataset(nodes.load(path), None).test.features()) == 12
         (tmp_path / name).write_text("[" * 10_000)
         with pytest.raises(DataError, match="pass DATA"):
             _load_recipe_dataset(nodes.load(path), None)

@@ -88,7 +88,9 @@ def test_absent_columns_and_other_units_are_reported(
     notes = capsys.readouterr().err
     assert "do not fit model.weights: 'load'" in notes
     assert "that are absent: 'heat'" in notes
-    assert data.train_x[:, feature_names(data.schema).index("load")].std() == pytest.approx(1, 1e-3)
+    assert data.train.features()[
+        :, feature_names(data.schema).index("load")
+    ].std() == pytest.approx(1, 1e-3)
 
 
 def test_other_classes_get_a_new_output_layer(base: TrainedModel) -> None:

@@ -32,7 +32,7 @@ def accuracy_after_training(task: RecipeTask, epochs: int) -> float:
         first, second = 0.9 * first + 0.1 * gradient, 0.999 * second + 0.001 * gradient**2
         weights -= 0.002 * first / (1 - 0.9**step) / (np.sqrt(second / (1 - 0.999**step)) + 1e-8)
     x, y = data.buffers(len(data.test))
-    data.test_batch(0, len(x), x, y)
+    data.test.read(0, len(x), x, y)
     return float(np.mean(HostForward(task.model, weights)(x).argmax(axis=1) == y))
 
 

@@ -421,7 +421,7 @@ def train_accuracy(recipe: Recipe) -> float:
     x, y = data.buffers(512)
     step = 0
     for epoch in range(recipe.train.epochs):
-        order = permutation(recipe.seed, epoch, len(data.train_x))
+        order = permutation(recipe.seed, epoch, len(data.train.features()))
         for start in range(0, len(order), recipe.train.batch_size):
             rows = order[start : start + recipe.train.batch_size]
             count = len(rows)
@@ -432,8 +432,8 @@ def train_accuracy(recipe: Recipe) -> float:
             velocity += gradient / np.float32(count)
             weights -= np.float32(rate) * velocity
             step += 1
-    count = len(data.test_x)
-    data.test_batch(0, count, x[:count], y[:count])
+    count = len(data.test.features())
+    data.test.read(0, count, x[:count], y[:count])
     return learner.evaluate(weights, x[:count], y[:count]).sums["accuracy"] / count
 
 

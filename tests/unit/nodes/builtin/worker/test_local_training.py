@@ -64,7 +64,7 @@ def normalized(digits: Dataset) -> Model:
 
 
 def minibatches(digits: Dataset) -> list[tuple[Any, Any, BatchPosition]]:
-    order, start, found = permutation(1, 0, len(digits.train_x)), 0, []
+    order, start, found = permutation(1, 0, len(digits.train.features())), 0, []
     for rows in SIZES:
         x, y = digits.buffers(rows)
         digits.batch(order[start : start + rows], x, y)

@@ -60,8 +60,8 @@ def test_only_training_is_augmented_and_microbatches_do_not_matter() -> None:
     plain.minibatch(7, 2, 100, 132, original, y)
     np.testing.assert_array_equal(y, labels)
     assert (original != whole).any(axis=1).all()
-    data.test_batch(0, 32, whole, y)
-    plain.test_batch(0, 32, original, y)
+    data.test.read(0, 32, whole, y)
+    plain.test.read(0, 32, original, y)
     np.testing.assert_array_equal(whole, original)
 
 

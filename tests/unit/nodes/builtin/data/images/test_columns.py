@@ -51,10 +51,10 @@ def test_paths_are_relative_to_each_table(tmp_path: Path) -> None:
     later = write_table(tmp_path / "later", first=7)
     data = load(write_table(tmp_path), test_path=later)
     assert data.schema.image_spans == ((1, (4, 6)),)
-    np.testing.assert_allclose(data.train_x[:, 1:], standardized(), atol=1e-5)
-    np.testing.assert_allclose(data.test_x[:, 1:], standardized(7), atol=1e-5)
+    np.testing.assert_allclose(data.train.features()[:, 1:], standardized(), atol=1e-5)
+    np.testing.assert_allclose(data.test.features()[:, 1:], standardized(7), atol=1e-5)
     with open_inputs(later, data.schema, InputOptions()) as inputs:
-        np.testing.assert_array_equal(next(inputs.batches)[0], data.test_x)
+        np.testing.assert_array_equal(next(inputs.batches)[0], data.test.features())
 
 
 def test_steps_with_a_path_template(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -73,7 +73,7 @@ def test_encoded_bytes(tmp_path: Path, as_struct: bool) -> None:
     photos = [{"bytes": photo, "path": "x"} for photo in photos] if as_struct else photos
     columns = {"photo": [*photos, None], "key": [bytes([n]) for n in range(ROWS + 1)]}
     pq.write_table(pa.table({**columns, "label": list("ab" * 15 + "a")}), tmp_path / "a.parquet")
-    x = load(tmp_path / "a.parquet").train_x
+    x = load(tmp_path / "a.parquet").train.features()
     np.testing.assert_allclose(x, [*standardized(), np.zeros(24)], atol=1e-5)
 
 
@@ -91,7 +91,7 @@ def test_changed_and_bad_images_are_noticed(
     assert f"2 of 30 files cannot be used {listed}" in str(caught.value)
     data = load(table, on_error="skip")
     assert f"skipped 2 of 30 files {listed}" in capsys.readouterr().err
-    np.testing.assert_array_equal(data.train_x[:, 0], data.train_y)
+    np.testing.assert_array_equal(data.train.features()[:, 0], data.train.labels())
     assert len(data.train) == ROWS - 2
     with (
         pytest.raises(DataError, match="line 3: column 'photo'"),

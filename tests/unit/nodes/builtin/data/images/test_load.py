@@ -89,9 +89,9 @@ def test_images_load_as_labeled_pixels(pillow: Any, photos: Path) -> None:
     write_images(pillow, photos, "cat", "dog")
     data = load(photos, test=0.0)
     assert (data.name, data.shape, data.class_names) == ("photos", (4, 6), ("cat", "dog"))
-    assert data.train_x.dtype == np.uint8
-    assert data.train_x[:, 0].tolist() == [0, 1, 2, 3, 4] * 2
-    np.testing.assert_array_equal(data.train_x[:, -1], 50 * (data.train_y + 1))
+    assert data.train.features().dtype == np.uint8
+    assert data.train.features()[:, 0].tolist() == [0, 1, 2, 3, 4] * 2
+    np.testing.assert_array_equal(data.train.features()[:, -1], 50 * (data.train.labels() + 1))
     assert data.fingerprint() == load(photos, test=0.0).fingerprint()
     write_images(pillow, photos, "bird", color=True)
     assert load(photos).shape == (3, 4, 6)
@@ -101,8 +101,12 @@ def test_held_out_split_uses_training_channels_and_classes(pillow: Any, photos: 
     write_images(pillow, photos / "train", "cat", "dog", color=True)
     write_images(pillow, photos / "test", "dog", count=2)
     data = load(photos)
-    assert (len(data.train_x), len(data.test_x), data.test_y.tolist()) == (10, 2, [1, 1])
-    assert data.test_x.shape[1] == 3 * 4 * 6
+    assert (len(data.train.features()), len(data.test.features()), data.test.labels().tolist()) == (
+        10,
+        2,
+        [1, 1],
+    )
+    assert data.test.features().shape[1] == 3 * 4 * 6
     write_images(pillow, photos / "test", "cow")
     assert "directory name 'cow' is not one of the 2 classes (cat, dog)" in load_error(photos)
 
@@ -123,7 +127,7 @@ def test_channels_are_normalized_by_the_training_images(pillow: Any, photos: Pat
     np.testing.assert_allclose(x.std(axis=(0, 2)), 1, atol=1e-5)
     assert data.manifest.feature_range == (x.min(), x.max())
     plain = load(photos, standardize=False)
-    np.testing.assert_allclose(minibatch(plain), plain.train_x / 255, rtol=1e-6)
+    np.testing.assert_allclose(minibatch(plain), plain.train.features() / 255, rtol=1e-6)
 
 
 def test_mixed_sizes_are_resized(pillow: Any, photos: Path) -> None:
@@ -170,7 +174,7 @@ def test_transparent_images_stand_out_from_their_background(
             pixels = np.full((4, 4, 4), level, np.uint8)
             pixels[:, :, 3] = 255 * (np.arange(4) == column)
             save(pillow, photos / name / f"{level}.png", pixels)
-    assert np.ptp(load(photos, test=0.0).train_x, axis=1).min() >= 127
+    assert np.ptp(load(photos, test=0.0).train.features(), axis=1).min() >= 127
 
 
 @pytest.mark.parametrize(
@@ -225,7 +229,7 @@ def test_all_bad_files_are_listed_or_skipped(
     data = load(photos, on_error="skip")
     assert f"skipped 5 of 20 files {listed}" in capsys.readouterr().err
     assert (len(data.train), len(data.test)) == (10, 5)
-    np.testing.assert_array_equal(data.train_x[:, -1], 50 * (data.train_y + 1))
+    np.testing.assert_array_equal(data.train.features()[:, -1], 50 * (data.train.labels() + 1))
 
 
 def test_blank_images_are_refused(pillow: Any, photos: Path) -> None:
@@ -242,7 +246,7 @@ def test_exif_rotation_and_transparency(pillow: Any, photos: Path) -> None:
     clear = np.zeros((6, 4, 2), np.uint8)
     clear[:, 2:, 1] = 255
     save(pillow, photos / "b" / "clear.png", clear)
-    first, second = load(photos, test=0.0).train_x.reshape(2, 6, 4)
+    first, second = load(photos, test=0.0).train.features().reshape(2, 6, 4)
     np.testing.assert_array_equal(first, np.rot90(pixels, -1))
     np.testing.assert_array_equal(second, np.repeat([[255, 255, 0, 0]], 6, axis=0))
 

@@ -42,7 +42,7 @@ def test_unit_types_are_inferred_from_data_and_activations() -> None:
     ]
     assert plan([{"units": 9}, {}], data("iris")).stages[0].visible == "gaussian"
     unit = data("iris", standardize="min_max")
-    assert (unit.train_x.min(), unit.train_x.max()) == (0, 1)
+    assert (unit.train.features().min(), unit.train.features().max()) == (0, 1)
     assert plan([{"units": 9}, {}], unit).stages[0].visible == "binary"
     autoencoders = plan([{"units": 9}, {"units": 8}, {}], data(), method="autoencoder").stages
     assert [item.visible for item in autoencoders] == ["binary", "gaussian"]

@@ -124,7 +124,7 @@ def test_skipped_rows_are_counted_and_the_others_keep_their_lines(
     lines = [bad.get(n, f"{n},{n % 2}") for n in range(9000)]
     path = write(tmp_path / "t.csv", "a,b\n" + "\n".join(lines))
     data = load_dataset(DataConfig(path=path, on_error="skip", test=0.0, standardize=False))
-    assert data.train_x[:, 0].tolist() == [n for n in range(9000) if n not in bad]
+    assert data.train.features()[:, 0].tolist() == [n for n in range(9000) if n not in bad]
     report = capsys.readouterr().err
     assert "skipped 3 of 9,000 rows (data.on_error), such as" in report
     assert f"left out 3 of 8,997 rows as invalid (data.on_error), such as {path}: line 12" in report
