@@ -127,6 +127,7 @@ if TYPE_CHECKING:
         format_age,
         format_bytes,
         format_columns,
+        join_first,
         mute_notes,
         pluralize,
         record_echo,

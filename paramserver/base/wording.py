@@ -26,6 +26,15 @@ def pluralize(number: int, noun: str, plural: str | None = None) -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
+def join_first(items: Sequence[str], limit: int = 10, separator: str = ", ") -> str:
+    """Join the first ``limit`` items, followed by "and N more" if there are others.
+
+    Use the separator "; " for items that contain commas. It also precedes "and N more".
+    """
+    more = f"{separator.strip(', ')} and {len(items) - limit:,} more" if len(items) > limit else ""
+    return separator.join(items[:limit]) + more
+
+
 def format_age(seconds: float) -> str:
     """Return a duration in its largest units, such as "40 s", "12 min" or "3 h 5 min"."""
     minutes = int(seconds // 60)

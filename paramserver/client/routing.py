@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from paramserver.base import Floats, gather_or_cancel
+from paramserver.base import Floats, gather_or_cancel, join_first
 from paramserver.client.retry import Deadline, RetryState
 from paramserver.cluster import ClusterMap, MapPoller, MapSource, Member, TableEntry
 from paramserver.errors import (
@@ -80,12 +80,8 @@ def find_table(cluster_map: ClusterMap, name: str) -> TableEntry:
     """
     entry = cluster_map.tables.get(name)
     if entry is None:
-        names = sorted(cluster_map.tables)
-        more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
-        raise UnknownTable(
-            f"no table {name!r:.80} in the cluster; existing tables: "
-            f"{', '.join(names[:MAX_LISTED]) or 'none'}{more}"
-        )
+        names = join_first(sorted(cluster_map.tables), MAX_LISTED) or "none"
+        raise UnknownTable(f"no table {name!r:.80} in the cluster; existing tables: {names}")
     return entry
 
 

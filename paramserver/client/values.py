@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base import Floats, aligned, to_scalar
+from paramserver.base import Floats, aligned, join_first, to_scalar
 from paramserver.config import (
     MAX_DEPTH,
     SEQUENCE_TAGS,
@@ -215,8 +215,7 @@ def _format_mismatches(arrays: Arrays, expected: dict[str, Shape]) -> str:
             )
         elif arrays[path].shape != expected[path]:
             mismatches.append(f"{name} of shape {[*expected[path]]}, not {[*arrays[path].shape]}")
-    more = f"; and {len(mismatches) - MAX_LISTED} more" if len(mismatches) > MAX_LISTED else ""
-    return "; ".join(mismatches[:MAX_LISTED]) + more
+    return join_first(mismatches, MAX_LISTED, "; ")
 
 
 def _views(spec: TableSpec, flat: Floats) -> Iterator[tuple[str, Floats]]:

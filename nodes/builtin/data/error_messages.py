@@ -1,19 +1,13 @@
-"""Message formatting and error translation shared by the data readers."""
+"""The translation of file errors that the data readers share."""
 
 import contextlib
 import gzip
 import lzma
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from nodes.errors import DataError
-
-
-def join_first(items: Sequence[str], limit: int = 10) -> str:
-    """Join the first ``limit`` items with commas, followed by "and N more" if there are others."""
-    more = f" and {len(items) - limit:,} more" if len(items) > limit else ""
-    return ", ".join(items[:limit]) + more
 
 
 @contextlib.contextmanager

@@ -8,14 +8,13 @@ from typing import NamedTuple
 import numpy as np
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.inference.metric_state import cross_entropy
 from nodes.builtin.models import Model
 from nodes.builtin.models.forward import HostForward
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.builtin.recipe.config import TrainConfig
 from nodes.errors import DataError
-from paramserver.base import Floats, pluralize
+from paramserver.base import Floats, join_first, pluralize
 from paramserver.config import CosineDecay, Ids
 from paramserver.scheduler import RunDocument, epoch_ends, exploded, exploded_since_pretraining
 from paramserver.training import MAX_PROBED_PARAMETERS, RowReader

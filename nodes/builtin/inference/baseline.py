@@ -6,9 +6,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.schema import Schema
-from paramserver.base import pluralize
+from paramserver.base import join_first, pluralize
 
 MIN_LOSS_REDUCTION = 0.02
 """A model must remove this fraction of the baseline's loss to count as better."""

@@ -11,7 +11,6 @@ import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema, Transform
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.models.file import FACTOR, MEAN, MODEL_FILE, read_tabular_schema
 from nodes.builtin.models.graph import INPUT_VERTEX, feature_indices
 from nodes.builtin.models.layers.dense import Dense
@@ -21,7 +20,7 @@ from nodes.builtin.models.layers.sparse import SparseEmbedding
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
-from paramserver.base import Floats, regular_file_size
+from paramserver.base import Floats, join_first, regular_file_size
 from paramserver.checkpoint import MappedRows
 from paramserver.errors import BadCheckpoint
 

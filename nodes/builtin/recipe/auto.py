@@ -18,7 +18,6 @@ import numpy.typing as npt
 from nodes.builtin.data import Dataset, Schema, load_dataset
 from nodes.builtin.data.arrays.npz import read_y
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
@@ -28,7 +27,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.dense_defaults import PATIENCE, DataSize, default_model, default_training
 from nodes.builtin.recipe.image_defaults import image_recipe, infer_directory_recipe
 from nodes.errors import DataError, EmptySplit, ModelError
-from paramserver.base import echo, mute_notes, pluralize, suppress_echo
+from paramserver.base import echo, join_first, mute_notes, pluralize, suppress_echo
 
 MAX_INTEGER_CLASSES = 20
 """An integer label with more distinct values than this is treated as a regression target."""

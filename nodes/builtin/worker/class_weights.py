@@ -8,8 +8,7 @@ from typing import Literal
 import numpy as np
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.error_messages import join_first
-from paramserver.base import Floats, did_you_mean
+from paramserver.base import Floats, did_you_mean, join_first
 from paramserver.errors import ConfigurationError
 
 

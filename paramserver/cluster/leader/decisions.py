@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass, field
 from functools import partial
 
+from paramserver.base import join_first
 from paramserver.cluster.leader.admission import place_table, schedule_runs
 from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
@@ -164,8 +165,7 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
         for key in old | new
         if old.get(key) != new.get(key)
     ]
-    more = f"; and {len(diffs) - MAX_DIFFS} more" if len(diffs) > MAX_DIFFS else ""
-    return "; ".join(diffs[:MAX_DIFFS]) + more
+    return join_first(diffs, MAX_DIFFS, "; ")
 
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:

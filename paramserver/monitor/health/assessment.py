@@ -14,6 +14,7 @@ from paramserver.base import (
     ChainOwner,
     PeerId,
     format_bytes,
+    join_first,
     pluralize,
 )
 from paramserver.cluster import Chain, LeaderView, Member, is_registered
@@ -250,8 +251,7 @@ class _Assessment:
 
 
 def _names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-    return ", ".join(names[:MAX_NAMES]) + more
+    return join_first(names, MAX_NAMES)
 
 
 def _line(text: str) -> str:

@@ -9,8 +9,7 @@ import numpy as np
 from rich.cells import cell_len, set_cell_size
 
 from nodes.builtin.data.analysis.report import Analysis, ColumnSummary
-from nodes.builtin.data.error_messages import join_first
-from paramserver.base import escape_controls, pluralize
+from paramserver.base import escape_controls, join_first, pluralize
 
 BLOCKS, ASCII_BLOCKS = " ▁▂▃▄▅▆▇█", " .:-=+*%#"
 WIDE = 110

@@ -15,12 +15,11 @@ from nodes.builtin.data.arrays.assemble import Examples, RowView, assemble
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import RawFeatures, fits_float32
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.scaling import chunks
 from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
 from nodes.errors import DataError
-from paramserver.base import echo
+from paramserver.base import echo, join_first
 
 TRAIN, TEST, VALIDATION = "", "_test", "_validation"
 """The split ids: the suffixes of the canonical array names x, x_test and x_validation."""

@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import cast
 
 from nodes.builtin.data.blocks.manifest import SplitName
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.images.file_types import is_image, is_video
 from nodes.errors import DataError
-from paramserver.base import echo, pluralize
+from paramserver.base import echo, join_first, pluralize
 
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 _SPLIT_WORD = re.compile(

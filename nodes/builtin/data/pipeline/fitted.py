@@ -14,7 +14,6 @@ from pydantic import Field, ValidationError, model_validator
 from typing_extensions import override
 
 from nodes.builtin.data.encoded import FLOAT32_MAX, Encoded, KnownIds, Sparse
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.pipeline.hashing import hash_strings
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import Hash, OneHot
@@ -44,7 +43,7 @@ from nodes.builtin.data.pipeline.values import (
 )
 from nodes.builtin.data.schema import IdSchema
 from nodes.errors import DataError
-from paramserver.base import Floats, format_columns, pluralize
+from paramserver.base import Floats, format_columns, join_first, pluralize
 from paramserver.config import Section
 
 MAX_WIDTH = 1 << 24

@@ -10,7 +10,6 @@ import numpy as np
 import pyarrow as pa
 from pydantic import ValidationError
 
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.pipeline import inference, sparse_choice
 from nodes.builtin.data.pipeline.config import Step, StepConfig, StepType
 from nodes.builtin.data.pipeline.defaults import Defaults, Scaling
@@ -34,7 +33,7 @@ from nodes.builtin.data.pipeline.operations import (
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.values import FEATURE_KINDS, Kind, Strings, Value, ValueCounts
 from nodes.errors import DataError
-from paramserver.base import did_you_mean
+from paramserver.base import did_you_mean, join_first
 
 ID_SAMPLE_ROWS = 1000
 """The number of rows from which a sparse model's default steps for a column of strings are chosen."""

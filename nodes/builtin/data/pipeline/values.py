@@ -11,10 +11,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data.encoded import Mask, offsets
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.errors import DataError
-from paramserver.base import Doubles, Floats, pluralize
+from paramserver.base import Doubles, Floats, join_first, pluralize
 
 InputKind = Literal["number", "category", "id", "text", "date", "tokens", "list", "sparse", "image"]
 Kind = Literal[InputKind, "feature", "dense features", "sparse features", "ids"]

@@ -6,12 +6,11 @@ import difflib
 from collections.abc import Sequence
 
 from nodes.builtin.data.config import DataConfig
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import TabularSchema
 from nodes.errors import DataError
-from paramserver.base import echo, pluralize
+from paramserver.base import echo, join_first, pluralize
 
 
 def find_column(data: TabularData, column: str | int, key: str) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 
 from nodes.builtin.interop.keras.config import MODELS, KerasLayer
 from nodes.errors import ModelError
+from paramserver.base import join_first
 
 _SAME_NAMES = (
     "relu", "relu6", "leaky_relu", "elu", "selu", "gelu", "silu", "mish", "tanh", "sigmoid",
@@ -120,8 +121,7 @@ def _listed(found: dict[str, list[str]]) -> str:
     parts = []
     for text, layers in found.items():
         names = list(dict.fromkeys(layers))
-        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-        parts.append(f"{text} (in {', '.join(names[:3])}{more})")
+        parts.append(f"{text} (in {join_first(names, 3)})")
     return "; ".join(parts)
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.error_messages import join_first
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
+from paramserver.base import join_first
 from paramserver.config import Hyperparameters
 from paramserver.errors import ConfigurationError
 

@@ -14,15 +14,15 @@ from urllib.parse import unquote
 import pyarrow as pa
 
 from nodes.builtin.data.config import TABULAR_FORMATS, infer_source
-from nodes.builtin.data.error_messages import join_first, translate_file_errors
+from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.paths import find_files, is_pattern, pattern_root
 from nodes.builtin.data.readers.tabular.formats.delimited import CsvFile
 from nodes.builtin.data.readers.tabular.formats.json_lines import JsonLinesFile
 from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
 from nodes.builtin.data.readers.tabular.formats.parquet import ParquetFile
-from nodes.builtin.data.readers.tabular.parsing import join_problems
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions, Reject
 from nodes.errors import DataError
+from paramserver.base import join_first
 
 FORMAT_KEYS = {"header", "delimiter", "decimal", "encoding", "on_error"}
 _READERS: dict[str, Callable[[Path, ReadOptions], PartReader]] = {
@@ -94,7 +94,7 @@ class Files:
             except DataError as error:
                 parts.append(error)
         if first is None:
-            raise DataError(join_problems([str(error) for error in parts]))
+            raise DataError(join_first([str(error) for error in parts], separator="; "))
         return parts
 
     def check_unchanged(self) -> None:

@@ -16,9 +16,8 @@ from nodes.builtin.data.readers.tabular.columns import UnsupportedType, common_t
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
-from paramserver.base import echo, pluralize
+from paramserver.base import echo, join_first, pluralize
 
-MAX_LISTED = 10
 SKIP_ADVICE = 'set data.on_error = "skip" to skip such rows'
 
 
@@ -112,7 +111,7 @@ class ParsedRows:
             DataError: Files are bad and `data.on_error` is "error", or no row is left.
         """
         if self._bad_files:
-            problems = join_problems(self._bad_files)
+            problems = join_first(self._bad_files, separator="; ")
             if not (self._skip and self.rows):
                 raise DataError(problems)
             files = pluralize(len(self._bad_files), "file")
@@ -194,12 +193,6 @@ class ParsedRows:
             raise MixedTypes
         self._types[name] = common_type(self._types[name], values.type)
         return values
-
-
-def join_problems(problems: Sequence[str]) -> str:
-    """Join the first few messages to one line."""
-    more = f"; and {len(problems) - MAX_LISTED:,} more" if len(problems) > MAX_LISTED else ""
-    return "; ".join(problems[:MAX_LISTED]) + more
 
 
 SAMPLE_BYTES = 32 << 20
