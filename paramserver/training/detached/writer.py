@@ -217,6 +217,8 @@ class StoredDriver:
             await self._sync_until(training)
         finally:
             await cancel_and_wait(training)
+            if not training.cancelled():
+                training.exception()  # or asyncio logs it if the storage has raised an error too
         code = result.exit_code if result.status == "failed" else 0
         if training.cancelled():
             result.status, code = "stopped", 0
