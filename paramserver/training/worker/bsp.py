@@ -8,7 +8,7 @@ fails just then, the backup that replaces it is one step behind, and the step ha
 slices. The workers repair this, because no other peer has the lost gradients.
 
 The invariant is that a worker never stops working while a step that had an early reply may still be
-uncommitted. Otherwise some slices could lack that step forever, and the run would hang. Three rules
+uncommitted. Otherwise some slices could lack that step forever, and the run would hang. Four rules
 uphold it:
 
 - A push asks for an early reply only if the worker is going to push the next step too (`_push`).
@@ -16,6 +16,8 @@ uphold it:
   first step that it does not know to be committed (`train`).
 - If the next push is called off, because the plan changes or the worker leaves, nothing would reveal
   an undone step. The worker then goes back in the same way, and repeats its pushes (`_next_window`).
+- If the early reply had no usable weights, the worker pulls them first. If that pull times out, the
+  worker goes back too (`_pull`).
 
 For example, a table has slice 0 on shard A with backup B, and slice 1 on shard C. A worker pushes step
 7, and both primaries reply early, with the weights of step 8 and the news that the steps before 7 are
@@ -312,6 +314,10 @@ class BspTrainer(Trainer):
         )
         try:
             if not await self._unless_interrupted(pull):
+                # A failover may have undone an earlier step that had an early reply. These weights
+                # then never come, and no push reveals why.
+                if not self.spec.uses_solver:
+                    self._step = self._floor(self._plan)
                 return
         finally:
             network = min(self._meter.transfer, seconds := self._now() - started)
