@@ -16,6 +16,7 @@ from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.client import Router
 from paramserver.config import RunSpec
 from paramserver.errors import (
+    Moved,
     NonFinite,
     NotReady,
     ParamserverError,
@@ -183,6 +184,9 @@ class RunSnapshots:
                 continue  # if training has ended, the next reply has the final state
             except (NonFinite, Quarantined, UnknownTable):
                 raise  # there will be no later step
+            except Moved:
+                await asyncio.sleep(RETRY_DELAY)  # for the new map; the step was not too close
+                continue
             except Rejected as error:
                 log.debug("the snapshot at step %s was missed: %s", reply.step, error)
                 self._ahead = min(self._ahead * 2, MAX_STEPS_AHEAD)
