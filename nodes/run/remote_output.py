@@ -11,8 +11,10 @@ import json
 import re
 import shlex
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,6 +29,7 @@ from paramserver.checkpoint import (
     MODEL_FILE,
     READ_BYTES,
     SCHEMES,
+    Bucket,
     Checkpoint,
     ObjectUrl,
     RunLog,
@@ -178,28 +181,30 @@ class RemoteOutput:
         urls: dict[str, Any] = {"output": str(self.url)}
         if result.model_file is not None:
             urls["model_file"] = str(self.url / MODEL_FILE)
-
-        def write_result() -> None:
-            if result.checkpoint is not None and self.log.newest is not None:
-                urls["checkpoint"] = str(self.url / CHECKPOINTS_DIR / self.log.newest.folder)
-            seconds = time.monotonic() - self._opened_at
-            try:
-                replace(result, total_seconds=seconds, **urls).write(self.directory)
-            except NotReady as error:
-                echo(str(error))
-
+        seconds = time.monotonic() - self._opened_at
         try:
-            write_result()  # for an upload that is finished later
-            self._upload.finish(timeout, write_result)
+            replace(result, total_seconds=seconds, **urls | self._checkpoint_url()).write(
+                self.directory
+            )
+        except NotReady as error:
+            echo(str(error))
+        try:
+            self._upload.finish(timeout)
         except ParamserverError as error:
             result.resume = None  # it would go back to an older checkpoint
             if not failed:
                 raise
             echo(str(error))
             return
-        for key, url in urls.items():
+        for key, url in (urls | self._checkpoint_url()).items():
             setattr(result, key, url)
         shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _checkpoint_url(self) -> dict[str, Any]:
+        """Return the result's field that names the newest checkpoint in the store, if it has one."""
+        if self._result.checkpoint is None or self.log.newest is None:
+            return {}
+        return {"checkpoint": str(self.url / CHECKPOINTS_DIR / self.log.newest.folder)}
 
 
 class _Upload:
@@ -234,7 +239,7 @@ class _Upload:
             outcome = (RESULT_FILE, BEST_FILE)
             self._store.delete([name for name in outcome if not (self._directory / name).exists()])
 
-    def finish(self, timeout: float, before_files: Callable[[], None] = lambda: None) -> None:
+    def finish(self, timeout: float) -> None:
         """Upload the directory's newest checkpoint, if it has one, and then all its files.
 
         Raises:
@@ -246,15 +251,26 @@ class _Upload:
         again = f"`{command} {shlex.quote(str(url))}`"
         echo(f"uploading to {url}; if that is interrupted, finish it with {again}")
         since, done = time.monotonic(), (0, self.log.newest)
+
+        def upload(on_progress: Callable[[int], None]) -> None:
+            self.sync(RUNNING_FILES, on_progress)
+            if has_checkpoints(directory):
+                last = load_latest(directory)
+                copy = self.log.add_copy(last.manifest, last.directory, on_progress)
+                with contextlib.suppress(OSError, ValueError, TypeError):  # it may have no result
+                    result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
+                    if result.output == str(url):
+                        result.checkpoint = str(url / CHECKPOINTS_DIR / copy.folder)
+                        write_atomic(directory / RESULT_FILE, result.to_json().encode() + b"\n")
+            self.sync(FINAL_FILES, on_progress)
+
         with show_transfer(f"uploading to {url}") as on_progress:
             while True:
                 try:
-                    self.sync(RUNNING_FILES, on_progress)
-                    if has_checkpoints(directory):
-                        last = load_latest(directory)
-                        self.log.add_copy(last.manifest, last.directory, on_progress)
-                    before_files()
-                    return self.sync(FINAL_FILES, on_progress)
+                    if _unless_stalled(upload, on_progress, timeout):
+                        return
+                    reason = "the store does not respond"
+                    break
                 except LockLost as error:
                     advice = f"to keep them, run `{command} OTHER_URL`"
                     raise LockLost(f"{error}; the files are in {directory}: {advice}") from None
@@ -262,11 +278,44 @@ class _Upload:
                     if done != (done := (len(self._uploaded), self.log.newest)):
                         since = time.monotonic()
                     if time.monotonic() - since > timeout:
-                        raise TryAgain(
-                            f"the upload made no progress for {timeout:g} s ({error}); the files are "
-                            f"in {directory}: finish the upload with {again}"
-                        ) from None
+                        reason = str(error)
+                        break
                     time.sleep(POLL_INTERVAL)
+        raise TryAgain(
+            f"the upload made no progress for {timeout:g} s ({reason}); the files are in "
+            f"{directory}: finish the upload with {again}"
+        )
+
+
+def _unless_stalled(
+    transfer: Callable[[Callable[[int], None]], None],
+    on_progress: Callable[[int], None],
+    timeout: float,
+) -> bool:
+    """Call ``transfer``, and return False if it reports no progress for ``timeout`` seconds.
+
+    It runs on a daemon thread, so that a request that hangs does not keep the process from exiting.
+    """
+    outcome, progressed = Future[None](), time.monotonic()
+
+    def report(size: int) -> None:
+        nonlocal progressed
+        progressed = time.monotonic()
+        on_progress(size)
+
+    def work() -> None:
+        try:
+            transfer(report)
+            outcome.set_result(None)
+        except Exception as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=work, name="upload", daemon=True).start()
+    while not wait([outcome], POLL_INTERVAL).done:
+        if time.monotonic() - progressed > timeout:
+            return False
+    outcome.result()
+    return True
 
 
 def upload_run(directory: Path, location: Path, timeout: float) -> ObjectUrl:
@@ -302,11 +351,15 @@ def _identity(path: Path) -> tuple[int, ...]:
 
 
 def _parse(location: str | Path) -> Path:
+    """Parse a path or a URL; raise `UserError` if the URL's bucket cannot be used."""
     path = parse_path(location)
     if not isinstance(path, ObjectUrl) and (match := _OTHER_URL.match(str(path))):
         raise UserError(
             f"{match[1]}:// is not supported: use a path, or {'://, '.join(SCHEMES)}://"
         )
+    if isinstance(path, ObjectUrl):
+        # A `Directory` would report a missing bucket or wrong credentials as an outage.
+        next(Bucket(path.bucket).list((path / CHECKPOINTS_DIR).key), None)
     return path
 
 

@@ -10,7 +10,11 @@ from tests.harness.file_damage import DAMAGES
 from tests.harness.minio import BUCKET
 from tests.system.cluster.test_damaged_files import check_run, check_table
 
-pytestmark = [pytest.mark.usefixtures("minio"), pytest.mark.parametrize("how", DAMAGES)]
+pytestmark = [
+    pytest.mark.timeout(400),
+    pytest.mark.usefixtures("minio"),
+    pytest.mark.parametrize("how", DAMAGES),
+]
 
 
 async def test_a_table_is_restored_or_refused(how: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -34,9 +34,12 @@ ENDLESS = ("--epochs", "100000", "--set", "checkpoint.every=0.2", "--set", "chec
 
 
 class StallingProxy(Proxy):
-    """Never delivers a request that matches ``pattern``, after the first ``allowed`` ones."""
+    """Never delivers a request that matches ``pattern``, after the first ``allowed`` ones.
 
-    pattern, allowed, stalled = b"(?!)", 0, False
+    If it ``hangs``, it keeps the connection of that request open.
+    """
+
+    pattern, allowed, stalled, hangs = b"(?!)", 0, False, True
 
     async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         while chunk := await source.read(65536):
@@ -44,6 +47,8 @@ class StallingProxy(Proxy):
                 self.allowed -= 1
                 if self.allowed < 0:
                     self.stalled = True
+                    if not self.hangs:
+                        raise ConnectionResetError
                     await asyncio.Event().wait()
             sink.write(chunk)
             await sink.drain()
@@ -175,23 +180,25 @@ async def test_training_continues_through_an_outage(
     check_resume_is_bit_identical(minio, "outage", tmp_path)
 
 
+@pytest.mark.parametrize("hangs", [False, True], ids=["checkpoint-fails", "model-hangs"])
 async def test_failed_final_upload_loses_nothing(
-    minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
+    minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path, hangs: bool
 ) -> None:
-    (link, env), url = proxy, f"s3://{BUCKET}/unfinished"
-    link.pattern = rb"PUT \S+/checkpoints/\S+safetensors"
+    (link, env), prefix = proxy, f"unfinished-{hangs}"
+    url, link.hangs = f"s3://{BUCKET}/{prefix}", hangs
+    link.pattern = rb"PUT \S+/model\.safetensors" if hangs else rb"PUT \S+/0000-0000\.safetensors"
     options = ("--epochs", "1", "--output", url, "--set", "checkpoint.upload_timeout=1")
     with Running("paramserver", *DIGITS, *options, cwd=tmp_path, **env) as running:
         code, result = await asyncio.to_thread(running.finish, PATIENCE)
-    assert (code, result["status"], committed("unfinished")) == (75, "failed", ())
+    assert (code, result["status"], len(committed(prefix))) == (75, "failed", hangs)
     assert f"the files are in {tmp_path / result['output']}" in running.stderr
     await link.close()
     command(tmp_path / "later", *shlex.split(result["error"].split("`")[1])[1:])
     model = (tmp_path / result["model_file"]).read_bytes()
-    assert get(minio, f"unfinished/{MODEL_FILE}") == model
-    stored = json.loads(get(minio, "unfinished/result.json"))
+    assert get(minio, f"{prefix}/{MODEL_FILE}") == model
+    stored = json.loads(get(minio, f"{prefix}/result.json"))
     assert stored["status"] == "done"
-    assert stored["checkpoint"] == f"{url}/checkpoints/{committed('unfinished')[0]}"
+    assert stored["checkpoint"] == f"{url}/checkpoints/{committed(prefix)[0]}"
 
 
 def test_run_on_in_memory_data_is_usable_elsewhere(
