@@ -162,7 +162,7 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
         with cluster.start("user", "train", *RECIPE, adam, OFTEN, *options) as training:
             saved = "local/detached/checkpoints/*" if detached else "mine/checkpoints"
             cluster.worker.wait_until(
-                lambda: any(tmp_path.glob(f"storage/{saved}/log/*.ack")), PATIENCE
+                lambda: len([*tmp_path.glob(f"storage/{saved}/log/*.ack")]) > 1, PATIENCE
             )
             name = next((stored / "states").iterdir()).name
             if not detached:
@@ -171,6 +171,7 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
                 running.signal(signal.SIGKILL)
     if not detached:  # or the cluster would take the run over
         shutil.rmtree(stored)
+        (load_latest(mine).directory / slice_file_name(0, 0)).unlink()  # so that it falls back
     hold.release()
     address = zookeeper if detached else f"{zookeeper}/again"
     with standing(tmp_path, address, hold, shards=1) as cluster:
