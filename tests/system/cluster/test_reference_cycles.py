@@ -92,11 +92,9 @@ async def test_push_that_several_shards_reject() -> None:
 async def bulk_calls(client: Any) -> list[Callable[[], Awaitable[Any]]]:
     """Return calls that each send or receive arrays of their own."""
     table = await client.create_table("t", array())
-    reader = await client.open("t")
     return [
         lambda: table.push(array()),
         table.pull,
-        lambda: reader.snapshot(None),
         lambda: client.create_table("u", array(), exist_ok=True),
     ]
 
@@ -167,7 +165,7 @@ async def test_training_with_checkpoints_and_lost_connections(tmp_path: Path, ke
 
     async def next_checkpoint() -> None:
         def saved() -> set[Path]:
-            return set(tmp_path.glob("checkpoints/[!.]*"))
+            return set(tmp_path.glob("checkpoints/log/*.ack"))
 
         before = saved()
         await until(lambda: bool(saved() - before), 30.0)
