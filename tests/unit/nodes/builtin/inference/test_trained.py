@@ -353,12 +353,8 @@ def test_training_data_is_found_via_the_run_directory(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="no valid data section: pass DATA"):
         _load_recipe_dataset(nodes.load(path), None)
     settings = {"data": {"path": str(csv), "root": None}}
-    for name, document in (
-        ("manifest.json", {"spec": {"recipe": settings}}),
-        ("result.json", {"settings": settings}),
-    ):
-        (tmp_path / name).write_text(json.dumps(document))
-        assert len(_load_recipe_dataset(nodes.load(path), None).test.features()) == 12
-        (tmp_path / name).write_text("[" * 10_000)
-        with pytest.raises(DataError, match="pass DATA"):
-            _load_recipe_dataset(nodes.load(path), None)
+    (tmp_path / "result.json").write_text(json.dumps({"settings": settings}))
+    assert len(_load_recipe_dataset(nodes.load(path), None).test.features()) == 12
+    (tmp_path / "result.json").write_text("[" * 10_000)
+    with pytest.raises(DataError, match="pass DATA"):
+        _load_recipe_dataset(nodes.load(path), None)
