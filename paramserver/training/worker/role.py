@@ -210,7 +210,10 @@ class WorkerRole:
         try:
             await asyncio.wait({working, moved}, return_when=asyncio.FIRST_COMPLETED)
             if self._worker is not None and peer.view.map.has_run(run.name, run.attempt):
-                log.info("leaving run %s after this step: another run needs a worker", run.name)
+                log.info(
+                    "leaving run %s after this step: it is paused, or another run needs a worker",
+                    run.name,
+                )
                 await self._hand_over(peer, spec)
             if working.done():
                 working.result()
