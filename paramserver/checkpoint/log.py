@@ -26,6 +26,8 @@ look like a checkpoint that was never taken, and one that is truncated to zero b
 writer therefore creates the ``.ack`` file before it acknowledges the checkpoint, and a position with
 that file is a checkpoint whatever has happened to its record. For example, if ``0-4.json`` is emptied,
 ``0-4.ack`` makes a restore report it as damaged, instead of going back to checkpoint 0-3 in silence.
+A manifest that is emptied before it has its ``.ack`` file does become a seal. That loses nothing that
+was acknowledged, but its writer is fenced, and must be restarted.
 
 Seals and markers are empty files, so that a table can be restored and dropped on a full disk.
 """

@@ -80,6 +80,13 @@ class Oracle:
         """The newest intact checkpoint that was acknowledged."""
         return next(filter(self.is_intact, reversed(self.acknowledged)), None)
 
+    @property
+    def has_false_seal(self) -> bool:
+        """True if a manifest was emptied before it was acknowledged, which makes it a seal."""
+        return any(
+            not one.acknowledged and self.files.get(one.manifest) == b"" for one in self.saved
+        )
+
     def on_write(self, key: str, content: bytes) -> None:
         """Record a write, which may also go to the folder under a missing mount."""
         if self._written.get(key, content) != content:

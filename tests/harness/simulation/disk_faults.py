@@ -40,6 +40,7 @@ from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import (
     BadCheckpoint,
     Fenced,
+    LockLost,
     NotReady,
     RequestFailed,
     RolledBack,
@@ -367,6 +368,10 @@ class _Table(_Subject):
                 self._is_restarted |= is_restore
                 self.cluster.record(f"the client starts over: {error}")
                 await asyncio.sleep(0.3)
+            except Fenced:
+                if not self.oracle.has_false_seal:
+                    raise
+                await self.spawn(self.restart("kill shards"), self.loop.default_process)
 
     async def _checkpoint(self, table: TableClient, step: int) -> None:
         await table.checkpoint()
@@ -477,7 +482,8 @@ class _Run(_Subject):
                 if not training.done():
                     await cancel_and_wait(training)
             error = None if training.cancelled() else training.exception()
-            if process in self.disk.dead or isinstance(error, NotReady | TryAgain):
+            is_sealed = isinstance(error, LockLost) and self.oracle.has_false_seal
+            if process in self.disk.dead or is_sealed or isinstance(error, NotReady | TryAgain):
                 self.cluster.record(f"the command starts again: {error}")
                 await asyncio.sleep(0.3)
             elif isinstance(error, BadCheckpoint):
