@@ -43,10 +43,17 @@ class Resume:
 
     def fall_back(self, damage: BadCheckpoint) -> Resume:
         """Return the same from the checkpoint before; see `Checkpoint.previous`. Blocks."""
-        damaged, older = self.checkpoint, self.checkpoint.previous(damage)
-        # The rate may have been changed for this attempt, and the older checkpoint must not undo that.
-        run = {**older.run, "learning_rate": damaged.run["learning_rate"]}
-        return replace(self, checkpoint=replace(older, run=run, home=damaged.home))
+        return self.from_older(self.checkpoint.previous(damage))
+
+    def from_older(self, older: Checkpoint) -> Resume:
+        """Return the same from an older checkpoint.
+
+        The learning rate and the batch size may have changed since. A fallback must not undo that.
+        """
+        newer = self.checkpoint
+        run = {**older.run, "learning_rate": newer.run["learning_rate"]}
+        batch_size = self.batch_size or int(newer.run["batch_size"])
+        return Resume(replace(older, run=run, home=newer.home), batch_size, self.overrides)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +153,8 @@ class Plan(Generic[T]):
         if self.log is None or (self.resume is not None and self.log.newest is None):
             return self.resume
         checkpoint = self.log.latest(self.resume.checkpoint if self.resume else None)
+        if checkpoint and self.resume and checkpoint.manifest.owner != self.log.owner:
+            return self.resume.from_older(checkpoint)
         return Resume(checkpoint) if checkpoint is not None else self.resume
 
     def resume_command(self, output: Path, *options: str) -> str | None:

@@ -210,3 +210,20 @@ def test_rolled_back_run_ignores_abandoned_checkpoints(tmp_path: Path) -> None:
     again = plan.latest_resume()
     assert again is not None
     assert again.checkpoint.step == 80
+
+
+def test_fallback_keeps_the_batch_size_and_the_rate_of_the_resumed_run(tmp_path: Path) -> None:
+    save(tmp_path, 80)
+    save(tmp_path, 160)
+    plan, changed = resumed_from(tmp_path), {"batch_size": 7, "learning_rate": 0.25}
+    assert plan.resume is not None
+    newest = plan.resume.checkpoint
+    plan = replace(plan, resume=Resume(replace(newest, run={**newest.run, **changed})))
+    assert plan.resume is not None
+    write_checkpoint(plan, 240)
+    manifest_path(load_latest(tmp_path).directory).write_bytes(b"")
+    restarted, older = plan.latest_resume(), plan.resume.fall_back(BadCheckpoint("damaged"))
+    for resume, step in ((restarted, 160), (older, 80)):
+        assert resume is not None
+        found = resume.checkpoint.step, resume.batch_size, resume.checkpoint.run["learning_rate"]
+        assert found == (step, 7, 0.25)
