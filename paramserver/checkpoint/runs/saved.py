@@ -138,8 +138,12 @@ def is_ahead(checkpoint: str | None, other: str | None) -> bool:
 def run_location(location: Path) -> Path:
     """Return a run's directory or URL, given that or the location of one or all of its checkpoints."""
     if _FOLDER.fullmatch(location.name):
-        location = location.parent
-    return location.parent if location.name == CHECKPOINTS_DIR else location
+        return (
+            location.parent.parent if location.parent.name == CHECKPOINTS_DIR else location.parent
+        )
+    # Users often give a run's own directory this name too.
+    is_log = location.name == CHECKPOINTS_DIR and not has_checkpoints(location)
+    return location.parent if is_log else location
 
 
 def open_log(run: Path) -> CheckpointLog:
@@ -203,6 +207,9 @@ def _first_valid(
     positions: Sequence[LogPosition],
     damage: dict[LogPosition, BadCheckpoint],
 ) -> Checkpoint:
+    has_settings = bool(
+        damage
+    )  # the caller has read the manifest of the checkpoint that it gave up
     for at, position in enumerate(positions):
         try:
             manifest = checkpoints.read(position)
@@ -215,7 +222,7 @@ def _first_valid(
             continue
         checkpoint = Checkpoint.of(checkpoints, manifest, positions[at + 1 :])
         if damage:
-            _announce_fallback(checkpoint, damage)
+            _announce_fallback(checkpoint, damage, has_settings=has_settings)
         return checkpoint
     reasons = "; ".join(map(str, damage.values()))
     raise BadCheckpoint(
@@ -223,12 +230,15 @@ def _first_valid(
     )
 
 
-def _announce_fallback(checkpoint: Checkpoint, damage: Mapping[LogPosition, BadCheckpoint]) -> None:
+def _announce_fallback(
+    checkpoint: Checkpoint, damage: Mapping[LogPosition, BadCheckpoint], *, has_settings: bool
+) -> None:
     """Warn that a run goes back to ``checkpoint``, and make the collector keep that checkpoint."""
     checkpoints = checkpoint.log
     # The names of the folders tell the steps even if the manifests are lost.
     folders = {key.partition("/")[0] for key in checkpoints.directory.list("")}
-    steps = [attempt_and_step(name)[1] for name in folders if parse_position(name)[0] in damage]
+    lost = [attempt_and_step(name) for name in folders if parse_position(name)[0] in damage]
+    steps = [step for _, step in lost]
     repeated = pluralize(max(*steps, checkpoint.step) - checkpoint.step, "step") if steps else None
     log.warning(
         "%s: falling back to the checkpoint of step %d, which repeats %s",
@@ -238,6 +248,11 @@ def _announce_fallback(checkpoint: Checkpoint, damage: Mapping[LogPosition, BadC
             repeated or "the steps since then",
         ),
     )
+    if not has_settings and any(attempt > checkpoint.spec.attempt for attempt, _ in lost):
+        log.warning(
+            "that checkpoint is from an earlier attempt: repeat any options that have changed the "
+            "run's settings since, such as --epochs"
+        )
     with contextlib.suppress(StorageFailed):  # in a read-only directory nothing is collected either
         for position in damage:
             checkpoints.give_up(position)

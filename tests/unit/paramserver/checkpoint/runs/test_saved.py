@@ -197,3 +197,20 @@ def test_full_disk_keeps_the_last_checkpoint(tmp_path: Path) -> None:
         assert not [*tmp_path.rglob("*.part")]
     save(tmp_path, 2)
     assert step_at(tmp_path) == 2
+
+
+def test_a_run_directory_may_be_named_checkpoints(tmp_path: Path) -> None:
+    (run := tmp_path / "checkpoints").mkdir()
+    save(tmp_path, 1)  # another run, in the parent directory
+    folder = save(run, 2)
+    for location in (run, run / "checkpoints", folder):
+        assert (load_latest(location).step, load_latest(location).home) == (2, run)
+
+
+def test_fallback_to_an_earlier_attempt_warns_of_its_settings(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    save(tmp_path, 10)
+    manifest_path(save(tmp_path, 20, attempt=2)).write_bytes(b"")
+    assert step_at(tmp_path) == 10
+    assert "repeat any options that have changed the run's settings since" in caplog.text
