@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     )
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
     from paramserver.checkpoint.runs.export import ModelExport, export_model
-    from paramserver.checkpoint.runs.run_log import RunLog
+    from paramserver.checkpoint.runs.run_log import RunLog, digest_of
     from paramserver.checkpoint.runs.saved import (
         BEST_FILE,
         CHECKPOINTS_DIR,

@@ -22,6 +22,16 @@ from paramserver.checkpoint.storage.directory import OnProgress
 from paramserver.errors import BadCheckpoint, Fenced, LockLost
 
 
+def digest_of(path: Path) -> FileDigest:
+    """Return the digest that a manifest would list for a local file."""
+    hasher, size = blake3(), 0
+    with path.open("rb") as file:
+        while piece := file.read(READ_BYTES):
+            hasher.update(piece)
+            size += len(piece)
+    return FileDigest(size, hasher.hexdigest())
+
+
 class RunLog:
     """Commits the checkpoints of one driver, in a segment of the log that belongs to it alone.
 
@@ -81,13 +91,9 @@ class RunLog:
         self, folder: str, path: Path, on_progress: OnProgress = lambda _: None
     ) -> FileDigest:
         """Store a local file in a checkpoint's ``folder`` under its own name, and return its digest."""
-        hasher, size = blake3(), 0
-        with path.open("rb") as file:
-            while piece := file.read(READ_BYTES):
-                hasher.update(piece)
-                size += len(piece)
+        digest = digest_of(path)
         self.checkpoints.directory.write_file(f"{folder}/{path.name}", path, on_progress)
-        return FileDigest(size, hasher.hexdigest())
+        return digest
 
     def commit(self, position: LogPosition, manifest: Manifest) -> None:
         """Make a checkpoint the run's newest; raises like `take_over` and `CheckpointLog.commit`."""

@@ -15,7 +15,7 @@ import shutil
 from pathlib import Path
 
 from paramserver.base import echo, open_atomic
-from paramserver.checkpoint import BEST_FILE, Checkpoint, read_json_metadata
+from paramserver.checkpoint import BEST_FILE, Checkpoint, digest_of, read_json_metadata
 from paramserver.errors import BadCheckpoint
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,10 @@ def link_best(validation: object, directory: Path, target: Path) -> None:
     The candidates are the current best model and the earlier best model that was pinned for a
     checkpoint in progress.
     """
-    _link_match(validation, [directory / BEST_FILE, directory / PINNED_FILE], target)
+    for model in (directory / BEST_FILE, directory / PINNED_FILE):
+        if validation is not None and read_validation(model) == validation:
+            link(model, target)
+            return
 
 
 def link(source: Path, target: Path) -> None:
@@ -76,17 +79,20 @@ def link(source: Path, target: Path) -> None:
 def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
     """Put the best model as of a checkpoint into ``directory``.
 
-    A different best model, left by an abandoned attempt, is renamed rather than deleted.
+    A best model that is damaged, or that an abandoned attempt has left, is renamed rather than deleted.
     """
     validation, target = checkpoint.run["early_stopping"]["best"], directory / BEST_FILE
-    current = read_validation(target)
-    if validation is not None and current == validation:
+    digest = checkpoint.manifest.opaque.get(BEST_FILE)
+
+    def matches(model: Path) -> bool:
+        is_same = validation is not None and read_validation(model) == validation
+        return is_same and (digest is None or digest == digest_of(model))
+
+    if matches(target):
         return
-    if target.exists():
-        epoch = f"epoch-{current['epoch']}" if current is not None else "unknown"
-        renamed = target.rename(directory / f"best-{epoch}.safetensors")
-        echo(f"{target} belongs to an abandoned attempt: renamed to {renamed.name}")
-    _link_match(validation, [checkpoint.home / BEST_FILE], target)
+    set_best_aside(directory)
+    if matches(checkpoint.home / BEST_FILE):
+        link(checkpoint.home / BEST_FILE, target)
     if not target.exists() and BEST_FILE in checkpoint.manifest.opaque:
         try:
             checkpoint.fetch(BEST_FILE, target)
@@ -94,8 +100,10 @@ def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
             log.warning("%s: the run has no best model until its validation loss improves", error)
 
 
-def _link_match(validation: object, candidates: list[Path], target: Path) -> None:
-    for model in candidates:
-        if validation is not None and read_validation(model) == validation:
-            link(model, target)
-            return
+def set_best_aside(directory: Path) -> None:
+    """Rename any best model in ``directory``, so that no attempt takes it for its own."""
+    if (path := directory / BEST_FILE).exists():
+        found = read_validation(path)
+        epoch = f"epoch-{found['epoch']}" if found is not None else "unknown"
+        renamed = path.rename(directory / f"best-{epoch}.safetensors")
+        echo(f"{path} is damaged or belongs to an abandoned attempt: renamed to {renamed.name}")

@@ -42,6 +42,7 @@ from paramserver.scheduler import (
 from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
+from paramserver.training.driver.best_model import set_best_aside
 from paramserver.training.driver.ownership import (
     can_adopt,
     read_submitted,
@@ -321,6 +322,8 @@ class Driver:
         else:
             # Delete it last: otherwise the leader could reject the old configuration a second time.
             await records.delete_outcome(name)
+            if self.plan.resume is None:  # an attempt may have died before its first checkpoint
+                set_best_aside(self.output)
 
     def _check_tenure(self) -> None:
         """Raise `LockLost` if another driver has taken the run over."""

@@ -368,3 +368,11 @@ def test_a_checkpoint_does_not_resume_with_other_sparse_tables(
     task = RowTask(rows={**ROWS, "users": RowsSpec(dim=3)})
     with pytest.raises(BadCheckpoint, match="its sparse tables have other"):
         resuming(Path(undisturbed.checkpoint), task).spec(workers=1, min_workers=1, min_shards=1)
+
+
+async def test_a_new_run_does_not_inherit_the_best_model_of_a_killed_one(tmp_path: Path) -> None:
+    """That run was killed before its first checkpoint, so its directory counts as unused."""
+    write_safetensors(tmp_path / BEST_FILE, {}, {"validation": '{"epoch": 9}'})
+    async with row_cluster(1, 1) as cluster:
+        await cluster.train(RowTask(epochs=1).plan(), tmp_path)
+    assert (tmp_path / "best-epoch-9.safetensors").is_file()

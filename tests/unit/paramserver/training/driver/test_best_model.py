@@ -123,3 +123,15 @@ def test_link_falls_back_to_copy_and_reports_write_errors(
     with pytest.raises(NotReady, match="cannot write"):
         link(tmp_path / BEST_FILE, tmp_path / "other")
     assert not (tmp_path / "other").exists()
+
+
+@pytest.mark.parametrize("output", ["run", "other"])
+def test_flipped_bit_in_the_directory_is_repaired_from_the_checkpoint(
+    tmp_path: Path, output: str
+) -> None:
+    best = write(path := tmp_path / "run" / BEST_FILE, 2)
+    saved, intact = checkpoint(path.parent, best, path), path.read_bytes()
+    path.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
+    (tmp_path / output).mkdir(exist_ok=True)
+    restore_best(saved, tmp_path / output)
+    assert (tmp_path / output / BEST_FILE).read_bytes() == intact
