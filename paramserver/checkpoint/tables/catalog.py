@@ -83,6 +83,11 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
         except BadCheckpoint as error:
             damage[position] = str(error)
             continue
+        if position in listing.damaged:  # its files were put back, but a restore skips it
+            damage[position] = (
+                f"{log.location}/{manifest.folder} was given up by an earlier rollback"
+            )
+            continue
         if damage.keys() - listing.damaged:
             # Shards may have loaded some slices of a damaged checkpoint. The seal stops them before
             # they could load the other slices from the older one.

@@ -136,3 +136,16 @@ def test_rollback_command(storage: LocalDirectory, tmp_path: Path) -> None:
     damage = [f"{path} is damaged (no such file)"]
     assert json.loads(done.stdout) == {"table": "t", "time": 60, "damage": damage}
     assert "no intact checkpoint" in error_line(run_in_process(*command, str(tmp_path)), 2)
+
+
+def test_rollback_names_the_checkpoint_that_a_restore_will_use(tmp_path: Path) -> None:
+    """A checkpoint stays given up even if its files are put back afterwards."""
+    save(log := CheckpointLog(LocalDirectory(tmp_path)), 1)
+    path = save(log, 2) / FIRST_SLICE
+    intact = path.read_bytes()
+    path.write_bytes(b"")
+    older, _ = roll_back(log)
+    path.write_bytes(intact)
+    manifest, damage = roll_back(log)
+    assert manifest == older
+    assert "earlier rollback" in damage[0]
