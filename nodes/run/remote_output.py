@@ -61,6 +61,8 @@ RUNNING_FILES = (*SAVED_DATA_FILES, RECIPE_FILE, EVENTS_FILE)
 """The files that a resumed run needs beside its checkpoint."""
 FINAL_FILES = (MODEL_FILE, BEST_FILE, "*.log", RESULT_FILE)
 """The files to upload at the end. No others are, as the directory may have the cluster's secret."""
+OUTCOME_FILES = (RESULT_FILE, BEST_FILE)
+"""The final files that no longer describe the run once another attempt has replaced them locally."""
 DRIVER_FILE = ".driver"
 """The file that records a directory's place in the log of a URL, so that its upload can be finished."""
 _OTHER_URL = re.compile(r"([a-z][a-z0-9+]+):/")
@@ -133,7 +135,8 @@ class RemoteOutput:
         failed = True
         try:
             if isinstance(source, ObjectUrl):
-                names = (*RUNNING_FILES, RESULT_FILE) if self._resuming else RUNNING_FILES
+                # `_Upload.sync` deletes an outcome that is not here, even if this attempt never starts.
+                names = (*RUNNING_FILES, *(OUTCOME_FILES if self._resuming else ()))
                 self._checkpoint = _download(source, self.directory, names)
                 self._upload.skip(names if self._resuming else ())
             elif source is not None:
@@ -236,8 +239,9 @@ class _Upload:
                 self._uploaded[path.name] = identity
         with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
             self.log.take_over()
-            outcome = (RESULT_FILE, BEST_FILE)
-            self._store.delete([name for name in outcome if not (self._directory / name).exists()])
+            self._store.delete(
+                [one for one in OUTCOME_FILES if not (self._directory / one).exists()]
+            )
 
     def finish(self, timeout: float) -> None:
         """Upload the directory's newest checkpoint, if it has one, and then all its files.

@@ -11,7 +11,7 @@ import pytest
 import paramserver
 from nodes.errors import ModelError
 from nodes.run.remote_output import RemoteOutput, open_run, upload_run
-from paramserver.checkpoint.runs.saved import MODEL_FILE, open_log
+from paramserver.checkpoint.runs.saved import BEST_FILE, MODEL_FILE, open_log
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import BadCheckpoint, LockLost, NotReady, UserError
@@ -139,3 +139,12 @@ def test_missing_credentials_are_named(url: ObjectUrl, monkeypatch: pytest.Monke
         monkeypatch.setenv("AWS_METADATA_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
         with pytest.raises(UserError, match="found no credentials"):
             keys(url)
+
+
+def test_attempt_that_never_starts_keeps_the_best_model(minio: Minio, url: ObjectUrl) -> None:
+    save(url, 1)
+    minio.put(best := f"{url.key}/{BEST_FILE}", b"the best model")
+    with open_run(Result("resumed", "recipe"), None, url) as (output, _):
+        assert isinstance(output, RemoteOutput)
+        output.start(PATIENCE)
+    assert best in keys(url)
