@@ -159,7 +159,7 @@ class Foreground:
 
     def report_finished(self, session: Session[Any], settings: RunSettings) -> bool:
         """Return True if the resumed run has finished. The command then prints its saved result."""
-        if (saved := finished_result(session.directory, settings)) is not None:
+        if (saved := finished_result(session.directory, session.location, settings)) is not None:
             echo(f"run {saved.run} has already finished")
             for field in fields(saved):
                 setattr(self._result, field.name, getattr(saved, field.name))

@@ -25,7 +25,13 @@ from nodes.run.locations import parse_path
 from nodes.run.resume import changed_keys
 from nodes.run.settings import RunSettings
 from paramserver.base import echo
-from paramserver.checkpoint import MODEL_FILE, ObjectUrl, has_checkpoints
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    ObjectUrl,
+    has_checkpoints,
+    open_directory,
+)
 from paramserver.errors import NotReady, UserError
 from paramserver.training import RESULT_FILE, Result
 
@@ -59,10 +65,11 @@ def resume_source(output: Path | None) -> Path | None:
     return None
 
 
-def finished_result(directory: Path, settings: RunSettings) -> Result | None:
+def finished_result(directory: Path, location: Path, settings: RunSettings) -> Result | None:
     """Return the result in ``directory`` if its run has finished and ``settings`` ask for no more.
 
-    If the result or the model is lost, the run counts as unfinished. Resuming it writes both again.
+    ``location`` is where the run is kept: that directory, or the URL from which it was downloaded. If
+    the result or the model is lost, the run counts as unfinished. Resuming it writes both again.
     """
     try:
         saved = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
@@ -71,8 +78,10 @@ def finished_result(directory: Path, settings: RunSettings) -> Result | None:
     changes = changed_keys(saved.settings or {}, settings)
     if saved.status != "done" or any(re.match(DURATION_KEYS, key) for key, _, _ in changes):
         return None
-    if isinstance(parse_path(saved.output or ""), ObjectUrl):
-        return saved
-    # The directory may have moved, or the command may run in another working directory.
-    saved.output, saved.model_file = str(directory), str(directory / MODEL_FILE)
-    return saved if (directory / MODEL_FILE).is_file() else None
+    if saved.model_file is None or not open_directory(location).read(MODEL_FILE, 1):
+        return None
+    # The run may have been moved, or the command may run in another working directory.
+    saved.output, saved.model_file = str(location), str(location / MODEL_FILE)
+    if saved.checkpoint is not None:
+        saved.checkpoint = str(location / CHECKPOINTS_DIR / Path(saved.checkpoint).name)
+    return saved

@@ -104,6 +104,10 @@ class Session(ABC, Generic[T]):
         join: Address of a running cluster's coordinator. Without it the run uses the configured
             ZooKeeper if there is one, and otherwise launches its own peers.
         checkpoint: The checkpoint to resume from.
+
+    Attributes:
+        directory: The run's local directory.
+        location: Where the run is kept: its URL if it has one, and otherwise `directory`.
     """
 
     def __init__(
@@ -120,6 +124,7 @@ class Session(ABC, Generic[T]):
             self._remote, output = output, output.directory
         home = checkpoint.home if checkpoint is not None else None
         self.directory = output or home or RUNS / result.run
+        self.location: Path = self._remote.url if self._remote else self.directory
         self._join = join
         self._checkpoint = checkpoint
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
@@ -240,8 +245,8 @@ class Session(ABC, Generic[T]):
                 begun = self._driver is not None and (self._driver.started or result.restarts > 0)
                 lost = "stopped immediately, so the last steps are lost"
                 result.status, result.error = "stopped", lost if begun else STOPPED_EARLY
-            except (ParamserverError, KernelError) as error:
-                result.status, result.error = "failed", str(error)
+            except Exception as error:  # the status is "done" before the model has been saved
+                result.status, result.error = "failed", str(error) or repr(error)
                 raise
             finally:
                 if result.status != "done" and self._plan is not None:
