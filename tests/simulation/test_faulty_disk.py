@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from paramserver.checkpoint.log import CheckpointLog, LogPosition
+from paramserver.checkpoint.runs.run_log import RunLog
 from tests.harness.simulation.disk_faults import DiskScenario
+from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.runner import simulate
 
 DEFAULT_SEEDS, CI_SEEDS, ALL_SEEDS = 8, 48, 3000
@@ -38,3 +41,18 @@ def test_a_seed_with_a_hanging_disk_replays_exactly() -> None:
     seed = next(s for s in range(1, 999, 4) if DiskScenario.generate(s).faults[0].kind == "hanging")
     first, second = (simulate(seed, faulty_disk=True) for _ in range(2))
     assert first.digest == second.digest
+
+
+def test_a_driver_is_not_fenced_by_its_own_call_that_hung() -> None:
+    class Hanging(MemoryDirectory):
+        has_hung = False
+
+        def list(self, prefix: str) -> dict[str, int]:
+            if not self.has_hung:
+                self.has_hung = True
+                positions.append(log.take_over()[0])  # the driver's retry overtakes this call
+            return super().list(prefix)
+
+    positions: list[LogPosition] = []
+    log = RunLog(CheckpointLog(Hanging()))
+    assert [log.take_over()[0]] == positions

@@ -57,7 +57,9 @@ class RunLog:
             LockLost: A later driver has taken over.
         """
         if self.segment is None:
-            self.segment = self.checkpoints.listing().next.segment + 1
+            segment = self.checkpoints.listing().next.segment + 1
+            # A call that hung may have chosen meanwhile, and a second segment would fence the first.
+            self.segment = self.segment or segment
         with self._fencing():
             return self.checkpoints.head(self.segment, self.owner)
 
