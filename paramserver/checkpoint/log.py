@@ -266,7 +266,8 @@ class CheckpointLog:
 
         For example, a run keeps 2 checkpoints, and has those of steps 100 and 200. A restore finds a
         flipped bit in the second, gives it up, and falls back to step 100. When the run has committed
-        step 150, checkpoint 100 stays, because it is one of only two that count.
+        step 150, checkpoint 100 stays, because it is one of only two that count. This relies on the
+        ``.damaged`` file: if that is lost too, checkpoint 200 counts again.
 
         Files for positions that have no record yet are kept, because their writer may still commit
         them.

@@ -115,6 +115,8 @@ class Oracle:
         """Record that a fault has changed a file before the disk operation number ``now``."""
         self._harmed.add(key)
         for one in self.saved:
+            if key == one.manifest.removesuffix("json") + "damaged":
+                one.noticeable_since = float("inf")  # the log has lost what a restore had found out
             if key in one.files and (kind != "flipped" or key == one.manifest):
                 one.noticeable_since = min(one.noticeable_since, now)
 

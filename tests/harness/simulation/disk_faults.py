@@ -306,11 +306,16 @@ class _Table(_Subject):
         self.cluster.storage = self.storage
         self._floor = self._sent = 0  # the steps that are durable, and those that were attempted
         self._refused = asyncio.Event()
-        self._is_restarted = False
+        self._is_restarted = self._restart_advised = False
 
     def emit(self, record: logging.LogRecord) -> None:
         super().emit(record)
-        if "paramserver storage rollback" in self.messages[-1]:
+        if "or restart the cluster" in self.messages[-1]:  # a manifest vanished during the restore
+            if all(one.manifest in self.disk.files or one.deleted for one in self.oracle.saved):
+                self.loop.violations.append(f"refused without damage: {self.messages[-1]}")
+            self._restart_advised = True
+            self._refused.set()
+        elif "paramserver storage rollback" in self.messages[-1]:
             if not any(
                 f"{key} is damaged" in self.messages[-1] and self.disk.files.get(key) != content
                 for one in self.oracle.saved
@@ -382,6 +387,11 @@ class _Table(_Subject):
         while True:
             await self._refused.wait()
             await asyncio.sleep(self.loop.random.uniform(0.0, 1.5))
+            if self._restart_advised:
+                self._restart_advised = False
+                self._refused.clear()
+                await self.restart("kill all")
+                continue
             log = CheckpointLog(self.storage.sub(self.oracle.saved[0].manifest.split("/log/")[0]))
             try:
                 await self.loop.run_in_executor(None, self._roll_back, log)
