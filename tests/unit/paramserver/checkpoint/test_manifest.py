@@ -16,7 +16,7 @@ from paramserver.scheduler.machine.run import Run
 from tests.harness.checkpoints import SIZE, SPEC, forged, prepare
 from tests.unit.paramserver.checkpoint.test_log import MemoryDirectory
 
-MISSING = object()
+MISSING = "<missing>"
 
 
 def nested(depth: int) -> Any:
