@@ -193,7 +193,7 @@ class Driver:
                 state = await self._follow(result, saver, group)
                 serving.cancel()
                 if self._solving is not None:
-                    await self._finish_solver(self._solving, state)
+                    await self._finish_solver(self._solving, result)
             await self._finish(result, state, saver)
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
@@ -257,9 +257,9 @@ class Driver:
         """Return the seconds to wait for unreachable peers when saving the final model."""
         return self._spec.recovery_timeout if not self.stopping else 0.0
 
-    async def _finish_solver(self, solving: asyncio.Task[None], state: RunDocument) -> None:
+    async def _finish_solver(self, solving: asyncio.Task[None], result: Result) -> None:
         """Let the solver of a finished run restore its best weights, if they will be saved."""
-        if state["status"] != "failed" or state["exit_code"] == TryAgain.exit_code:
+        if result.status != "failed" or self._can_resume(result):
             _, pending = await asyncio.wait((solving,), timeout=self._spec.recovery_timeout)
             if pending:
                 log.warning("timed out waiting for the solver's best weights: saving a trial point")
