@@ -72,6 +72,7 @@ if TYPE_CHECKING:
         SolverOutcome,
         StepResult,
         Task,
+        Transfers,
     )
     from paramserver.training.worker.diloco import CALL_SECONDS
     from paramserver.training.worker.role import WorkerRole

@@ -39,6 +39,26 @@ ReportActivity = Callable[[str], None]
 """Callback that takes what a preparing worker is doing, such as "loading data"."""
 
 
+class Transfers(Protocol):
+    """The transfers that go on while an `OverlapCompute` computes a gradient.
+
+    Both methods are called from the compute thread, with a range of the table's elements.
+    """
+
+    def wait_for_weights(self, start: int, stop: int) -> None:
+        """Block until the elements ``[start, stop)`` of the call's ``weights`` have arrived.
+
+        If the worker has abandoned the microbatch, this method returns at once. The weights are then
+        arbitrary numbers, and the worker discards the call's result.
+        """
+
+    def gradient_ready(self, start: int, stop: int) -> None:
+        """Announce that the elements ``[start, stop)`` of ``out`` are final, so that they can be sent.
+
+        The elements need not have been checked for NaN and infinity.
+        """
+
+
 class MicrobatchInfo(NamedTuple):
     """The position of a microbatch within its BSP step.
 
@@ -51,6 +71,7 @@ class MicrobatchInfo(NamedTuple):
             another step, and it must have no side effects.
         assigned: This worker's ranges ``(start, stop)`` of microbatches in the step. They rarely
             change from one step to the next, so they tell which data to prefetch.
+        transfers: Given only to an `OverlapCompute`, and only if the shards are on other hosts.
     """
 
     step: int = 0
@@ -59,6 +80,7 @@ class MicrobatchInfo(NamedTuple):
     examples: int = 0
     discarded: bool = False
     assigned: tuple[tuple[int, int], ...] = ()
+    transfers: Transfers | None = None
 
 
 FULL_BATCH = MicrobatchInfo()
@@ -296,6 +318,20 @@ class CheckedCompute(Protocol):
     """
 
     checks_finite: bool
+
+
+@runtime_checkable
+class OverlapCompute(Protocol):
+    """A `Compute` that lets the worker receive weights and send the gradient while it computes.
+
+    Attributes:
+        overlaps_transfers: True promises three things about a call of `Compute.gradient` that has
+            `MicrobatchInfo.transfers`. It reads no weight before it has waited for that weight. It does
+            not change a part of ``out`` that it has announced. It has no effect on later calls, so the
+            worker may discard its result.
+    """
+
+    overlaps_transfers: bool
 
 
 @runtime_checkable
