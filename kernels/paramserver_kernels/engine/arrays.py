@@ -31,7 +31,9 @@ class MappedArray(Protocol):
     """A host array that the device accesses in place (zero-copy).
 
     The host owns the memory initially. From `to_device` until the `wait` that follows `to_host`, the
-    device owns it: the host must not write to it and may read stale values.
+    device owns it: the host must not write to it and may read stale values. With
+    `Engine.unified_memory`, this rule applies only to the elements that enqueued operations access, and
+    only until the next `wait`.
     """
 
     @property

@@ -118,11 +118,14 @@ class Engine(Protocol):
         info: The device.
         waits: Number of host-device synchronizations (`wait` calls) so far.
         zero_copy: True if the device can compute in host memory; see `map_host`.
+        unified_memory: True if kernels are known to access a mapped array's host memory itself, and
+            never a copy of it. The host may then use one part of the array while kernels use another.
     """
 
     info: DeviceInfo
     waits: int
     zero_copy: bool
+    unified_memory: bool
 
     def recording(self) -> AbstractContextManager[Replay]:
         """Return a context manager that records operations instead of enqueuing them.

@@ -80,6 +80,7 @@ class OpenCLEngine(Engine):
         prepare(self.device, self._gemm, autotune=autotune)
         self._convolutions = ConvolutionDispatcher(self.device)
         self.zero_copy = info.type == "cpu"
+        self.unified_memory = self.zero_copy and info.platform == POCL
 
     def _ref(self, array: Array) -> BufferRef:
         if not isinstance(array, DeviceArray) or array.owner is not self:
@@ -107,13 +108,13 @@ class OpenCLEngine(Engine):
         """Allocate an uninitialized staging array; see `Engine.staging`."""
         element_type, device = np.dtype(dtype), self.device
         nbytes = math.prod(shape) * element_type.itemsize
-        if unified := self.zero_copy and self.info.platform == POCL:
+        if self.unified_memory:
             buffer, raw = device.shared_buffer(nbytes)
         else:
             buffer, raw = device.buffer(nbytes), allocate_host(self.info, nbytes)
         host = raw[:nbytes].view(element_type).reshape(shape)
         array = DeviceArray(self, buffer, 0, tuple(shape), element_type)
-        return DeviceStagingArray(device, buffer, array, host, unified=unified)
+        return DeviceStagingArray(device, buffer, array, host, unified=self.unified_memory)
 
     def upload(self, target: Array, host: np.ndarray) -> None:
         """Enqueue a copy from host to device. Do not modify `host` until the next `wait`."""

@@ -98,7 +98,7 @@ class NumpyEngine(Engine):
     def __init__(self, info: DeviceInfo) -> None:
         self.info = info
         self.waits = 0
-        self.zero_copy = True
+        self.zero_copy = self.unified_memory = True
         self._recorded: list[Callable[[], None]] | None = None
 
     @contextmanager

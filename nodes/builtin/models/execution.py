@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import chain, pairwise
 
 import numpy as np
 import numpy.typing as npt
@@ -11,7 +12,7 @@ from nodes.builtin.models.backward_plan import VertexBuffers, live_ranges
 from nodes.builtin.models.buffer_plan import assign_offsets
 from nodes.builtin.models.graph import INPUT_VERTEX, VertexRef
 from nodes.builtin.models.layers.interface import InputGrad, LayerContext
-from nodes.builtin.models.model import Model
+from nodes.builtin.models.model import Model, merge_spans
 from nodes.builtin.models.row_buffers import RowBuffers
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
@@ -75,6 +76,51 @@ def plan_activations(model: Model, rows: int, *, training: bool) -> ActivationPl
     return ActivationPlan(regions, total, rows, training)
 
 
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """Consecutive vertices whose forward or backward passes run without interruption.
+
+    A vertex reads no weights and writes no gradients but those of its own tensors. So a segment can run
+    as soon as those tensors have arrived, and its backward pass finishes their part of the gradient.
+
+    Attributes:
+        vertices: The indices of the vertices.
+        spans: The (start, stop) ranges of their tensors in the flat vector. Trainable and non-trainable
+            tensors lie apart, so there are up to two.
+        state_spans: The part of `spans` that only the backward pass reads: the running statistics of
+            layers that are not frozen. They lie at the end of the flat vector, so they may arrive last.
+        forward_spans: The rest of `spans`.
+    """
+
+    vertices: range
+    spans: tuple[tuple[int, int], ...]
+    state_spans: tuple[tuple[int, int], ...]
+    forward_spans: tuple[tuple[int, int], ...]
+
+
+def plan_segments(model: Model, size: int) -> list[Segment]:
+    """Divide a model's vertices into segments that have at least `size` parameters each.
+
+    A model with fewer parameters is one segment. `Model.extras` belong to no segment.
+    """
+    groups = model.vertex_tensors[:-1]
+    sizes = [sum(tensor.size for tensor in group) for group in groups]
+    edges, taken, left = [0], 0, sum(sizes)
+    for index, own in enumerate(sizes):
+        if own and min(taken, left) >= size:
+            edges.append(index)
+            taken = 0
+        taken, left = taken + own, left - own
+    trained = (group for group, v in zip(groups, model.vertices, strict=True) if not v.frozen)
+    state = {tensor for tensor in chain(*trained) if tensor.offset >= model.size - model.state}
+    segments = []
+    for start, stop in pairwise([*edges, len(groups)]):
+        tensors = set(chain(*groups[start:stop]))
+        spans = map(merge_spans, (tensors, tensors & state, tensors - state))
+        segments.append(Segment(range(start, stop), *spans))
+    return segments
+
+
 class Activations:
     """Runs a model's forward and backward passes, and owns their buffers.
 
@@ -113,9 +159,16 @@ class Activations:
 
     def forward(self, x: Array, parameters: Parameters, *, training: bool) -> list[Array]:
         """Enqueue the forward pass of `x` [rows, inputs], and return the output of each head."""
-        for index, vertex in enumerate(self._model.vertices):
-            vertex.layer.forward(self._context(index, x, parameters, training=training))
+        self.forward_vertices(range(len(self._model.vertices)), x, parameters, training=training)
         return self.outputs(x.shape[0])
+
+    def forward_vertices(
+        self, vertices: range, x: Array, parameters: Parameters, *, training: bool
+    ) -> None:
+        """Enqueue the forward pass of some vertices. All earlier vertices must have been enqueued."""
+        for index in vertices:
+            ctx = self._context(index, x, parameters, training=training)
+            self._model.vertices[index].layer.forward(ctx)
 
     def outputs(self, rows: int) -> list[Array]:
         """Return each head's output [rows, ...] from the last forward pass."""
@@ -127,8 +180,7 @@ class Activations:
 
         Those vertices run in inference mode.
         """
-        for earlier, vertex in enumerate(self._model.vertices[:index]):
-            vertex.layer.forward(self._context(earlier, x, parameters, training=False))
+        self.forward_vertices(range(index), x, parameters, training=False)
         return self._read(self._model.vertices[index].sources[0], x)
 
     def grad_output(self, head: int, rows: int) -> Array:
@@ -136,14 +188,17 @@ class Activations:
         source = self._model.heads[head].source
         return self._grad_outputs[source.vertex].view(0, (rows, *source.shape))
 
-    def backward(self, x: Array, parameters: Parameters, gradients: Parameters) -> None:
-        """Enqueue the backward pass, which writes the weights' gradients to `gradients`.
+    def backward(
+        self, vertices: range, x: Array, parameters: Parameters, gradients: Parameters
+    ) -> None:
+        """Enqueue the backward pass of `vertices`, which writes their tensors in `gradients`.
 
-        The caller must first enqueue `forward` on the same `x`, and the losses, which fill the
-        `grad_output` buffers.
+        The caller must first enqueue `forward` on the same `x`, the losses, which fill the
+        `grad_output` buffers, and the backward pass of all later vertices.
         """
         engine, rows, plan = self._engine, x.shape[0], self._model.backward_plan
-        for index, vertex in reversed(list(enumerate(self._model.vertices))):
+        for index in reversed(vertices):
+            vertex = self._model.vertices[index]
             layer = vertex.layer
             if vertex.frozen:
                 for gradient in gradients.layers[index]:

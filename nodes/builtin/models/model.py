@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -65,6 +65,15 @@ class TensorSpec:
     def view(self, flat: Array) -> Array:
         """Return the tensor as a view of a flat device array."""
         return flat.view(self.offset, self.shape)
+
+
+def merge_spans(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
+    """Return the sorted (start, stop) ranges that the tensors cover, with adjacent ones merged."""
+    spans: list[tuple[int, int]] = []
+    for tensor in sorted(tensors, key=lambda tensor: tensor.offset):
+        start = spans.pop()[0] if spans and spans[-1][1] == tensor.offset else tensor.offset
+        spans.append((start, tensor.span.stop))
+    return tuple(spans)
 
 
 class Model:

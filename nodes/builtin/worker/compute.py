@@ -41,7 +41,7 @@ Examples = tuple[Floats, Labels, SparseInput | None]
 class ModelCompute:
     """Computes the gradients, local steps and metrics of a built-in model on a dataset.
 
-    This class implements `paramserver.training.task.Compute`.
+    This class implements `paramserver.training.task.Compute` and `OverlapCompute`.
 
     Args:
         engine: The device to compute on.
@@ -57,6 +57,7 @@ class ModelCompute:
     """
 
     checks_finite = True
+    overlaps_transfers = True
 
     def __init__(
         self,
@@ -125,6 +126,25 @@ class ModelCompute:
         The gradient is summed over the examples. An empty range gives zeros, which happens when a BSP
         step has fewer examples than microbatches.
         """
+        if info.transfers is None:
+            return self._sum_passes(weights, epoch, start, stop, out, info)
+        if stop <= start or self._gradient_chunks > 1:  # only a single pass can overlap
+            if weights is not None:
+                info.transfers.wait_for_weights(0, len(weights))
+            info = info._replace(transfers=None)
+        with np.errstate(all="ignore"):  # an abandoned microbatch has arbitrary weights
+            return self._sum_passes(weights, epoch, start, stop, out, info)
+
+    def _sum_passes(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        start: int,
+        stop: int,
+        out: Floats,
+        info: MicrobatchInfo,
+    ) -> StepResult:
+        """Compute the result of `gradient` in up to ``gradient_chunks`` passes."""
         if stop <= start:
             return self._empty_result(weights, out)
         self._prepare("train", epoch, start, stop)

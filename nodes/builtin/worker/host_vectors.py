@@ -31,11 +31,17 @@ class HostVectors:
     A device that can compute in host memory, such as a CPU, maps each host array on first use and
     copies nothing. Any other device has one weight vector and one gradient vector of its own, and the
     host arrays are copied to and from those.
+
+    Attributes:
+        transfers_ranges: Whether `upload_range` and `download_range` may be used. OpenCL lets a runtime
+            keep a copy of a mapped array, which it synchronizes only as a whole. Ranges therefore need
+            a device that either has vectors of its own or is known to keep no copy.
     """
 
     def __init__(self, engine: Engine, model: Model) -> None:
         self._engine = engine
         self._model = model
+        self.transfers_ranges = engine.unified_memory or not engine.zero_copy
         self._mappings: dict[tuple[int, bool], _MappedParameters] = {}
         self._last_mapped: dict[bool, tuple[Floats, _MappedParameters]] = {}
         self._weights: Parameters | None = None
@@ -49,23 +55,33 @@ class HostVectors:
         self._last_mapped.clear()
         self._weights = None
 
-    def upload(self, weights: Floats | None) -> Parameters:
+    def upload(self, weights: Floats | None, *, by_range: bool = False) -> Parameters:
         """Make ``weights`` available to the device, and return the device's vector.
 
         If ``weights`` is None, the weights of the previous call are used again.
 
-        The host array must not change until different weights are passed.
+        The host array must not change until different weights are passed. With ``by_range``, its
+        values may still be missing: the caller passes each range to `upload_range` when it has arrived.
         """
         if weights is not None:
             self._weights = self._mapped(weights, written=False)
             if self._weights is None:
                 self._weights = self._device_weights
-                self._engine.upload(self._weights.flat, weights)
+                if not by_range:
+                    self._engine.upload(self._weights.flat, weights)
         elif self._weights is None:
             raise ModelError("no weights on the device yet: the first call must pass them")
         if isinstance(self._weights, _MappedParameters):
             self._weights.mapping.to_device()
         return self._weights
+
+    def upload_range(self, weights: Floats, start: int, stop: int) -> None:
+        """Enqueue the transfer of the elements ``[start, stop)`` of the last `upload`'s weights."""
+        assert self._weights is not None
+        if not isinstance(self._weights, _MappedParameters):
+            self._engine.upload(
+                self._weights.flat.view(start, (stop - start,)), weights[start:stop]
+            )
 
     def result(self, out: Floats) -> Parameters:
         """Return the device vector into which a result for the host array ``out`` is computed.
@@ -87,6 +103,11 @@ class HostVectors:
             result.mapping.to_host()
         if what is not None or not isinstance(result, _MappedParameters):
             self._engine.download(result.flat if what is None else what, out)
+
+    def download_range(self, result: Parameters, out: Floats, start: int, stop: int) -> None:
+        """Enqueue the transfer of the elements ``[start, stop)`` of ``result`` to ``out``."""
+        if not isinstance(result, _MappedParameters):
+            self._engine.download(result.flat.view(start, (stop - start,)), out[start:stop])
 
     def release_weights(self) -> None:
         """Hand the memory of mapped weights back to the host.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,7 @@ import numpy.typing as npt
 
 from nodes.builtin.models import Model
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES
-from nodes.builtin.models.execution import Activations, Parameters, plan_activations
+from nodes.builtin.models.execution import Activations, Parameters, plan_activations, plan_segments
 from nodes.builtin.models.forward import download_outputs
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.pretraining.pretrainer import Pretrainer
@@ -28,7 +29,7 @@ from nodes.builtin.worker.options import (
 from nodes.builtin.worker.targets import Targets
 from nodes.errors import ModelError
 from paramserver.base import Floats
-from paramserver.training import RowGradient, StepResult
+from paramserver.training import RowGradient, StepResult, Transfers
 from paramserver_kernels.engine.arrays import Array, StagingArray
 from paramserver_kernels.engine.interface import Engine, Replay
 from paramserver_kernels.engine.magnitude import is_finite
@@ -44,6 +45,11 @@ MIN_SIZE_CHECKED_ON_DEVICE = 1 << 21
 """The smallest model, in parameters, whose gradient is checked for NaN and infinity on the device.
 
 From this size on, the device's cores do the check faster than one host thread.
+"""
+SEGMENT_SIZE = 1 << 19
+"""The fewest parameters (2 MiB) in a segment of a pass that overlaps with transfers.
+
+Smaller segments let transfers start sooner, but each costs one wait for the device.
 """
 
 
@@ -82,8 +88,16 @@ class Learner:
         self._stochastic = model.is_stochastic
         self._clip = clip if clip is not None else GradientClip()
         self._weights = model.size - model.state
-        self._replays: dict[tuple[Any, ...], Replay] = {}
+        self._replays: dict[tuple[Any, ...], list[Replay]] = {}
         self._host = HostVectors(engine, model)
+        self._segments = plan_segments(model, SEGMENT_SIZE)
+        # Clipping and pretraining change the gradient outside of the vertices' backward passes.
+        self._overlaps = (
+            len(self._segments) > 1
+            and self._host.transfers_ranges
+            and self._clip == GradientClip()
+            and not (model.sparse_tables or model.extras or (pretraining and pretraining.stages))
+        )
         self._allocate(max_batch)
         steps = 1
         if local is not None:
@@ -124,14 +138,22 @@ class Learner:
             x: float32 [rows, inputs].
             y: int32 labels [rows] or [rows, positions], or float32 targets [rows, outputs].
             out: float32 [size]; receives the gradient.
-            position: Selects the random numbers and the pretraining stage.
+            position: Selects the random numbers and the pretraining stage. If its microbatch has
+                ``transfers``, the call keeps the promises of an `OverlapCompute`.
             sparse: The examples' ids and their rows, if the model has sparse layers.
 
         Returns:
             The metrics summed over the examples, and the gradients of the rows.
         """
-        rows, given = self._load(x, y, sparse), self._host.upload(weights)
+        rows = self._load(x, y, sparse)
         self._seed_rng(0, position)
+        if (transfers := position.microbatch.transfers) is not None:
+            if self._overlaps:
+                self._run_segments(weights, rows, out, transfers)
+                return self._finish(rows, 1, out, position, self._square_sum)
+            if weights is not None:
+                transfers.wait_for_weights(0, self._model.size)
+        given = self._host.upload(weights)
         gradient = self._host.result(out)
 
         def compute() -> None:
@@ -253,6 +275,52 @@ class Learner:
                 vectors.difference(self._engine, weights.flat, weights.flat, gradient.flat)
                 vectors.affine(self._engine, gradient.flat, gradient.flat)
 
+    def _run_segments(
+        self, weights: Floats | None, rows: int, out: Floats, transfers: Transfers
+    ) -> None:
+        """Compute a gradient segment by segment, while weights arrive and finished ranges are sent.
+
+        The launches and their order are those of `_enqueue_gradient`, so the result has the same bits.
+        During the forward pass, the device computes one segment while the host waits for the next one's
+        weights. During the backward pass, the host waits for the device after each segment.
+        """
+        host, activations, segments = self._host, self._activations, self._segments
+        given, gradient = host.upload(weights, by_range=True), host.result(out)
+        x = self._inputs(rows)
+        forward = partial(activations.forward_vertices, training=True)
+        replays = iter(
+            self._recordings(
+                ("segments", rows, id(given), id(gradient)),
+                *(partial(forward, one.vertices, x, given) for one in segments),
+                partial(self._enqueue_loss, rows, 0, weighted=True),
+                *(
+                    partial(activations.backward, one.vertices, x, given, gradient)
+                    for one in reversed(segments)
+                ),
+                partial(self._enqueue_square_sum, gradient),
+            )
+        )
+
+        def receive(spans: Iterable[tuple[int, int]]) -> None:
+            if weights is not None:
+                for start, stop in spans:
+                    transfers.wait_for_weights(start, stop)
+                    host.upload_range(weights, start, stop)
+
+        for segment in segments:
+            receive(segment.forward_spans)
+            next(replays)()
+        next(replays)()  # the loss
+        for segment in reversed(segments):
+            receive(segment.state_spans)
+            next(replays)()
+            for start, stop in segment.spans:
+                host.download_range(gradient, out, start, stop)
+            self._engine.wait()
+            for start, stop in segment.spans:
+                transfers.gradient_ready(start, stop)
+        next(replays)()  # the sum of squares
+
     def _local_step(
         self,
         current: Parameters,
@@ -299,15 +367,15 @@ class Learner:
         gradient: Parameters,
         position: BatchPosition,
     ) -> None:
-        stage = self._stage_at(position)
+        stage, x = self._stage_at(position), self._inputs(rows)
         if stage is not None:
-            x, stats = self._input.array.view(0, (rows, self._model.inputs)), self._stats_of(step)
+            stats = self._stats_of(step)
             self._pretrainer.enqueue(
                 stage, x, self._activations, weights, gradient, stats, position.microbatch
             )
         else:
-            x = self._forward(weights, rows, step, training=True, weighted=True)
-            self._activations.backward(x, weights, gradient)
+            self._forward(weights, rows, step, training=True, weighted=True)
+            self._activations.backward(range(len(self._model.vertices)), x, weights, gradient)
             self._pretrainer.zero_frozen_gradients(gradient)
         # The gradient is a sum over the rows; the bounds apply to its mean.
         clipped = gradient.flat.view(0, (self._weights,))
@@ -340,14 +408,21 @@ class Learner:
         rows in the key, the last gradient would include 24 leftover examples of the previous minibatch.
         Without the weights in the key, a step that was given B would compute with the old weights in A.
         """
-        replay = self._replays.get(key)
-        if replay is None:
-            with self._engine.recording() as replay:
-                compute()
+        self._recordings(key, compute)[0]()
+
+    def _recordings(self, key: tuple[Any, ...], *parts: Callable[[], None]) -> list[Replay]:
+        """Return one recording for each of ``parts``, cached under ``key`` as `_replay` describes."""
+        replays = self._replays.get(key)
+        if replays is None:
+            replays = []
+            for part in parts:
+                with self._engine.recording() as replay:
+                    part()
+                replays.append(replay)
             if len(self._replays) >= MAX_REPLAYS:
                 self._replays.clear()
-            self._replays[key] = replay
-        replay()
+            self._replays[key] = replays
+        return replays
 
     def _load(self, x: Floats, y: npt.NDArray[Any], sparse: SparseInput | None = None) -> int:
         rows = len(x)
@@ -403,18 +478,19 @@ class Learner:
 
     def _forward(
         self, weights: Parameters, rows: int, step: int, *, training: bool, weighted: bool
-    ) -> Array:
-        """Enqueue the forward pass, the loss, and the loss's gradient with respect to the outputs.
+    ) -> None:
+        """Enqueue the forward pass and the loss."""
+        self._activations.forward(self._inputs(rows), weights, training=training)
+        self._enqueue_loss(rows, step, weighted=weighted)
 
-        Returns:
-            The device array of the minibatch's inputs, which the backward pass needs.
-        """
-        x = self._input.array.view(0, (rows, self._model.inputs))
-        outputs = self._activations.forward(x, weights, training=training)
-        self._targets.compute_loss(
-            outputs, self._activations, self._stats_of(step), weighted=weighted
-        )
-        return x
+    def _enqueue_loss(self, rows: int, step: int, *, weighted: bool) -> None:
+        """Enqueue the loss of the forward pass's outputs, and its gradient with respect to them."""
+        outputs, stats = self._activations.outputs(rows), self._stats_of(step)
+        self._targets.compute_loss(outputs, self._activations, stats, weighted=weighted)
+
+    def _inputs(self, rows: int) -> Array:
+        """Return the device array of the minibatch's inputs."""
+        return self._input.array.view(0, (rows, self._model.inputs))
 
     def _stats_of(self, step: int) -> Array:
         """Return the [heads, 2] buffer for one local step's summed loss and correct predictions."""

@@ -35,6 +35,7 @@ class SparseModelCompute(ModelCompute):
     This class implements `paramserver.training.task.SparseCompute`.
     """
 
+    overlaps_transfers = False
     _reader: RowReader
     _gathered: _Gathered | None = None
     _sparse: SparseInput

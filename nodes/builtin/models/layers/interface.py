@@ -25,7 +25,8 @@ class Weight:
         fans: (fan_in, fan_out) for random initialization; None initializes with `fill`.
         fill: The constant initial value: one number, or one per row.
         state: True for a tensor that is stored with the model but not trained by the optimizer,
-            like a PyTorch buffer.
+            like a PyTorch buffer. In training mode, the forward pass must not read it, because it may
+            not have arrived yet.
     """
 
     name: str

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
@@ -14,7 +14,7 @@ from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.layers.wrappers import WithoutWeights
-from nodes.builtin.models.model import TensorSpec
+from nodes.builtin.models.model import TensorSpec, merge_spans
 from nodes.builtin.models.pretraining.config import Method, PretrainConfig, UnitType
 from nodes.errors import ModelError
 from paramserver.base import Floats
@@ -204,10 +204,10 @@ class Pretraining:
         if not self.stages:
             return None
         if index is not None:
-            return _merge_spans(self.stages[index].tensors)
+            return merge_spans(self.stages[index].tensors)
         weights = self.model.size - self.model.state
         trainable = (tensor for tensor in self.model.layout if tensor.offset < weights)
-        return _merge_spans(tensor for tensor in trainable if tensor not in self.frozen_tensors)
+        return merge_spans(tensor for tensor in trainable if tensor not in self.frozen_tensors)
 
     def initial_weights(self, seed: int) -> Floats:
         """Return the initial weights, float32 [model.size].
@@ -221,15 +221,6 @@ class Pretraining:
                 decoder = weights[stage.decoder_weight.span]
                 decoder[:] = encoder.reshape(stage.weight.shape).T.reshape(-1)
         return weights
-
-
-def _merge_spans(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
-    """Return the sorted (start, stop) ranges that the tensors cover, with adjacent ones merged."""
-    spans: list[tuple[int, int]] = []
-    for tensor in sorted(tensors, key=lambda tensor: tensor.offset):
-        start = spans.pop()[0] if spans and spans[-1][1] == tensor.offset else tensor.offset
-        spans.append((start, tensor.span.stop))
-    return tuple(spans)
 
 
 def _dense_layers(model: Model) -> list[int]:
