@@ -22,7 +22,7 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 MODULES = (
     *(f"kernels.{name}" for name in ("gemm", "conv", "step", "optimizers", "codecs")),
     *("wire", "scheduler", "train", "scaling", "checkpoint", "durability", "memory", "sparse"),
-    *("billion", "start", "tables", "data", "managers", "serving", "torch", "slowlink"),
+    *("billion", "start", "tables", "data", "managers", "serving", "torch", "lan", "slowlink"),
 )
 SUITES: dict[str, Suite] = {
     module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE

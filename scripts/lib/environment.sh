@@ -247,8 +247,8 @@ ensure_manager() {
   esac
 }
 
-# Install what shapes the links of `scripts/bench slowlink`, or fail. wirefilter stands in for netem,
-# which some kernels lack.
+# Install what shapes the links of `scripts/bench lan slowlink`, or fail. wirefilter stands in for
+# netem, which some kernels lack.
 ensure_shaping() {
   PATH=$PATH:/usr/sbin command -v tc >/dev/null || apt_install iproute2 || return 1
   command -v wirefilter >/dev/null || apt_install vde-wirefilter

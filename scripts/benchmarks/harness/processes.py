@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -108,6 +108,7 @@ async def spawn(
     *,
     ours: bool,
     cores: tuple[int, ...] | None = None,
+    prefix: Sequence[str] = (),
     **options: Any,
 ) -> AsyncIterator[BenchProcess]:
     """Start a benchmark child process, which stops when the context or this process exits.
@@ -119,6 +120,7 @@ async def spawn(
         ours: True for our code, which gets one thread per core like a peer. False for a baseline,
             which gets an environment without tuning variables.
         cores: CPU cores to pin the child to; by default, all of ``settings.cores``.
+        prefix: A command that runs Python, such as ``nsenter``.
         **options: JSON values that are added to the child's settings.
 
     Yields:
@@ -129,6 +131,7 @@ async def spawn(
     message = {"device": settings.device, "quick": settings.quick, "threads": threads, **options}
     with TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
+            *prefix,
             *pinned_command(
                 cores, "scripts.benchmarks.harness.child", suite, name, json.dumps(message)
             ),

@@ -1,8 +1,8 @@
-"""The baseline for recipes: PyTorch's DistributedDataParallel (DDP) over Gloo, in two processes.
+"""The baseline for recipes: PyTorch's DistributedDataParallel (DDP) over Gloo, one thread per rank.
 
 The model, the initial weights, the order of the examples, the optimizer, its schedule and the
-validation data are the recipe's. The suite ``train`` times `Ranks` on this machine, and ``slowlink``
-on two hosts.
+validation data are the recipe's. The suite ``train`` times `Ranks` on this machine, and ``lan``
+on several hosts. ``slowlink`` runs this module on two hosts.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+
+import psutil
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.task import RecipeTask
@@ -42,6 +44,7 @@ TRIAL_SECONDS, ROUND_SECONDS, QUICK_SECONDS = 1.0, 3.0, 0.1
 VALIDATION_BATCH = 64
 ONE_BUCKET = 1024
 """In MB. PowerSGD takes three all-reduces per bucket. The others are faster with DDP's default."""
+LOOPBACK = "lo"
 HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"
 TIMEOUT = datetime.timedelta(seconds=600)
 """Limit on waiting for the other rank, which may be compiling."""
@@ -68,16 +71,16 @@ class Ranks(Contender):
         await asyncio.gather(*(process.wait_idle() for process in self._processes))
 
 
-def join_group(torch: Any, rendezvous: str, rank: int) -> None:
-    """Set up this process as a rank with one thread, and wait for the other rank."""
+def join_group(torch: Any, rendezvous: str, rank: int, ranks: int = PEERS) -> None:
+    """Set up this process as a rank with one thread, and wait for the other ranks."""
     keep_freed_memory()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    torch.distributed.init_process_group("gloo", rendezvous, TIMEOUT, world_size=PEERS, rank=rank)
+    torch.distributed.init_process_group("gloo", rendezvous, TIMEOUT, world_size=ranks, rank=rank)
 
 
 class Rank:
-    """Trains this process's half of each minibatch of a recipe.
+    """Trains this process's equal share of each minibatch of a recipe.
 
     Args:
         library: PyTorch, after `join_group`.
@@ -86,6 +89,7 @@ class Rank:
         options: Keyword arguments of `PowerSGDState` or `PeriodicModelAverager`.
         layout: The memory format of the convolutions.
         compiled: Whether to use `torch.compile`.
+        bucket: The size of DDP's buckets in MB; None for its default.
     """
 
     def __init__(
@@ -96,9 +100,11 @@ class Rank:
         options: Mapping[str, Any] = {},
         layout: str = LAYOUTS[0],
         compiled: bool = False,
+        bucket: float | None = None,
     ) -> None:
         self._torch = torch = library.api
         self._rank, self._is_local = torch.distributed.get_rank(), method == "local"
+        self._ranks = torch.distributed.get_world_size()
         self._recipe, self._dataset = task.recipe, task.dataset
         module = build_network(torch, task.model, task.model.initial_weights(task.recipe.seed))
         self._module = self._network = module.to(memory_format=getattr(torch, layout))
@@ -113,7 +119,7 @@ class Rank:
             library.compile(module) if compiled else module,  # this keeps the model in one graph
             gradient_as_bucket_view=True,
             static_graph=method == "ddp",
-            bucket_cap_mb=ONE_BUCKET if method == "powersgd" else None,
+            bucket_cap_mb=ONE_BUCKET if method == "powersgd" else bucket,
         )
         if method == "fp16":
             self._network.register_comm_hook(
@@ -153,7 +159,7 @@ class Rank:
     def _minibatches(self, epoch: int) -> Iterator[tuple[Any, Any]]:
         size = self._recipe.train.batch_size
         for start in range(0, self._dataset.examples - size + 1, size):
-            x, y = self._dataset.buffers(size // PEERS)
+            x, y = self._dataset.buffers(size // self._ranks)
             first = start + self._rank * len(x)
             self._dataset.minibatch(self._recipe.seed, epoch, first, first + len(x), x, y)
             yield self._tensors(x, y)
@@ -173,8 +179,8 @@ class Rank:
             if self._is_local:
                 module = copy.deepcopy(module)
                 for parameter in module.parameters():
-                    torch.distributed.all_reduce(parameter.div_(PEERS))
-            for start in range(0, rows, VALIDATION_BATCH)[self._rank :: PEERS]:
+                    torch.distributed.all_reduce(parameter.div_(self._ranks))
+            for start in range(0, rows, VALIDATION_BATCH)[self._rank :: self._ranks]:
                 x, y = self._dataset.buffers(min(VALIDATION_BATCH, rows - start))
                 self._dataset.validation.read(start, start + len(x), x, y)
                 total += self._loss(module, *self._tensors(x, y)) * len(x)
@@ -205,30 +211,48 @@ def _load_task(recipe: str, sets: list[str]) -> RecipeTask:
 
 
 class TunedRank:
-    """The `Workload` of a rank in the suite ``train``: the fastest variant of `Rank` for each case."""
+    """The `Workload` of a rank: the fastest variant of `Rank` for each case."""
 
-    def __init__(self, library: Torch, *, quick: bool) -> None:
-        self._library, self._quick = library, quick
+    def __init__(self, library: Torch, interface: str, *, quick: bool) -> None:
+        self._library, self._interface, self._quick = library, interface, quick
 
-    async def prepare(self, recipe: str, options: list[str]) -> Prepared:
-        """Build a recipe's model, and select the fastest memory layout and execution mode."""
+    async def prepare(
+        self, recipe: str, options: list[str], buckets: Sequence[float | None] = (None,)
+    ) -> Prepared:
+        """Build a recipe's model; select the fastest layout, execution mode and bucket size."""
         task = _load_task(recipe, options)
         self._batch_size, self._seconds = task.recipe.train.batch_size, math.inf
-        variants = [(layout, False) for layout in LAYOUTS[: 2 if has_images(task.model) else 1]]
-        # The compiler chooses its own layouts.
-        for layout, compiled in variants + [(LAYOUTS[0], True)] * self._library.compiled:
-            rank = Rank(self._library, task, layout=layout, compiled=compiled)
+        layouts = LAYOUTS[: 2 if has_images(task.model) else 1]
+        variants = [(layout, False, bucket) for layout in layouts for bucket in buckets]
+        # The compiler chooses its own layouts, and its one graph yields all gradients at once.
+        variants += [(LAYOUTS[0], True, None)] * self._library.compiled
+        for layout, compiled, bucket in variants:
+            rank = Rank(self._library, task, layout=layout, compiled=compiled, bucket=bucket)
             rank.time(WARMUP_STEPS)
             if (seconds := rank.time(self._steps_in(TRIAL_SECONDS, rank.time(1)))) < self._seconds:
                 self._rank, self._seconds = rank, seconds
                 variant = "compiled" if compiled else f"{layout}, eager"
+                variant += f", buckets of {bucket:g} MB" if bucket else ""
         return Prepared(variant=variant)
 
     async def measure(self) -> dict[str, float]:
-        """Train for one round, and return the seconds per example of the global minibatch."""
+        """Train for one round, and return the seconds per example of the global minibatch.
+
+        Between hosts, the result also has the ``megabytes`` sent per host and step.
+        """
         self._rank.time(1)
-        seconds = self._rank.time(self._steps_in(ROUND_SECONDS, self._seconds))
-        return {"seconds": seconds / self._batch_size}
+        steps, before = self._steps_in(ROUND_SECONDS, self._seconds), self._sent()
+        costs = {"seconds": self._rank.time(steps) / self._batch_size}
+        if self._interface != LOOPBACK:
+            costs["megabytes"] = (self._sent() - before) / steps / 1e6
+        return costs
+
+    def _sent(self) -> float:
+        """Return the bytes that the ranks' interfaces have sent so far, on average."""
+        torch, counters = self._library.api, psutil.net_io_counters(pernic=True)
+        total = torch.tensor(counters[self._interface].bytes_sent)
+        torch.distributed.all_reduce(total)
+        return int(total) / int(torch.distributed.get_world_size())
 
     def _steps_in(self, duration: float, seconds_per_step: float) -> int:
         return max(
@@ -237,15 +261,16 @@ class TunedRank:
 
 
 async def rank_role(channel: ParentChannel) -> None:
-    """Run one rank of the suite ``train``."""
+    """Run one rank of the suite ``train`` or ``lan``."""
     settings = channel.settings
     try:
         library = Torch(compiled=settings["compile"])
     except NotReady:  # no C++ compiler; the row's variant then says "eager"
         library = Torch()
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    join_group(library.api, settings["rendezvous"], settings["rank"])
-    await channel.serve_requests(library.description, TunedRank(library, quick=settings["quick"]))
+    os.environ["GLOO_SOCKET_IFNAME"] = interface = settings.get("interface", LOOPBACK)
+    join_group(library.api, settings["rendezvous"], settings["rank"], settings.get("ranks", PEERS))
+    workload = TunedRank(library, interface, quick=settings["quick"])
+    await channel.serve_requests(library.description, workload)
 
 
 def main() -> None:

@@ -49,12 +49,8 @@ class Periods:
 PERIODS = Periods(warmup=Period(1.0, 3), window=Period(5.0, 8))
 
 
-def seconds_per_example(events: Sequence[Event], periods: Periods) -> float | None:
-    """Return the training time per example after the warm-up; None until the window is complete.
-
-    The driver learns of steps in batches, so each line of the log is a little late. A least-squares
-    line through all of them averages that out.
-    """
+def steady_progress(events: Sequence[Event], periods: Periods) -> list[Event] | None:
+    """Return the progress events after the warm-up; None until the window is complete."""
     progress = [event for event in events if event["kind"] == "progress" and event["step"]]
     steady = [
         event
@@ -66,8 +62,22 @@ def seconds_per_example(events: Sequence[Event], periods: Periods) -> float | No
     first, last = steady[0], steady[-1]
     if not periods.window.covered_by(last["time"] - first["time"], last["step"] - first["step"]):
         return None
-    examples, times = ([event[key] for event in steady] for key in ("examples", "time"))
-    return statistics.linear_regression(examples, times).slope
+    return steady
+
+
+def slope(events: Sequence[Event], key: str, per: str) -> float:
+    """Return by how much the events' ``key`` grows per unit of their key ``per``.
+
+    The driver learns of steps in batches, so each line of the log is a little late. A least-squares
+    line through all of them averages that out.
+    """
+    return statistics.linear_regression([e[per] for e in events], [e[key] for e in events]).slope
+
+
+def seconds_per_example(events: Sequence[Event], periods: Periods) -> float | None:
+    """Return the training time per example after the warm-up; None until the window is complete."""
+    steady = steady_progress(events, periods)
+    return slope(steady, "time", "examples") if steady else None
 
 
 async def steady_state(run: Command, periods: Periods) -> float:

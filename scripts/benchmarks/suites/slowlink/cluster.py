@@ -33,6 +33,7 @@ class Cluster(AsyncExitStack):
 
     Attributes:
         join_options: The options with which a command reaches this cluster.
+        peers: The peers that have been started, by the index of their host.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class Cluster(AsyncExitStack):
         self.join_options = f"--secret-file={secret}", f"--join={self._address}"
         shared = {key: keys[key] for name in PEER_KEYS if (key := f"cluster.{name}") in keys}
         self._options = [f"--set={o}" for o in set_options({**shared, "device.select": device})]
-        self._peers: dict[int, Command] = {}
+        self.peers: dict[int, Command] = {}
 
     async def start(self) -> None:
         """Start the processes, and wait until they have joined; raise `NotReady` if one fails."""
@@ -56,19 +57,19 @@ class Cluster(AsyncExitStack):
         await (await self.enter_async_context(command)).until_logged("listening on")
         for index in range(len(self._roles)):
             await self.start_peer(index)
-        for peer in self._peers.values():
+        for peer in self.peers.values():
             await peer.until_logged("listening on")
 
     async def start_peer(self, index: int) -> None:
         """Start a host's peer, after killing any earlier one; do not wait for it to join."""
         host, roles = self.network.hosts[index], self._roles[index]
         name = host.name
-        if index in self._peers:
-            self._peers[index].process.kill()
+        if index in self.peers:
+            self.peers[index].process.kill()
             name += f"-{token_hex(2)}"  # a killed peer's name is taken until its session expires
         command = "paramserver", "worker" if "worker" in roles else "start", f"--roles={roles}"
         options = f"--name={name}", f"--listen={host.address}:0", *self.join_options, *self._options
-        self._peers[index] = await self.enter_async_context(host.running(*command, *options))
+        self.peers[index] = await self.enter_async_context(host.running(*command, *options))
 
     def training(self, job: Job) -> AbstractAsyncContextManager[Command]:
         """Drive a run from the first host; it starts when all workers have joined."""

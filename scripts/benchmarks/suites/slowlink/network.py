@@ -71,12 +71,17 @@ class Host:
     cores: tuple[int, ...]
     pid: int
 
+    @property
+    def prefix(self) -> list[str]:
+        """The command that runs its arguments in this host's namespaces."""
+        return _enter(self.pid)
+
     def running(
         self, *arguments: str, env: Mapping[str, str] | None = None
     ) -> AbstractAsyncContextManager[Command]:
         """Run a Python module on this host, by default with the environment of a peer."""
         env = env or environments.for_ours(len(self.cores))
-        return running(arguments, self.cores, env, prefix=_enter(self.pid))
+        return running(arguments, self.cores, env, prefix=self.prefix)
 
     @property
     def sent(self) -> int:

@@ -1,0 +1,257 @@
+"""Benchmarks synchronous training between hosts on Ethernet, against PyTorch DDP and one host."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from paramserver.base.waiting import cancel_and_wait
+from scripts.benchmarks.harness.commands import Command, Event
+from scripts.benchmarks.harness.comparison import alternate
+from scripts.benchmarks.harness.frameworks import is_installed
+from scripts.benchmarks.harness.processes import Children
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.ddp import Ranks, rank_role
+from scripts.benchmarks.suites.jobs import Job, prepare_jobs, set_options
+from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
+from scripts.benchmarks.suites.slowlink.network import INTERFACE, Network, equal_links, open_network
+from scripts.benchmarks.suites.steady_run import (
+    EPOCHS,
+    PERIODS,
+    Period,
+    Periods,
+    slope,
+    steady_progress,
+)
+
+ROUNDS = 3
+MLP = {
+    "model.layers": [*[{"units": 1024, "activation": "relu"}] * 12, {"units": 10}],
+    "train.batch_size": 1024,
+}
+"""An MLP with 12.4 million parameters on MNIST."""
+ENDLESS = {"train.epochs": EPOCHS}
+TRAFFIC_BATCH_SIZE = 96
+"""The traffic does not depend on the batch, so its cases take a small one that 2 to 4 hosts divide."""
+TRAFFIC_PERIODS = Periods(warmup=Period(0.0, 3), window=Period(0.0, 8))
+RUN_SECONDS = 0.005
+"""How long a host at half speed runs between two pauses."""
+
+OURS, DDP, ONE_HOST, INT8 = "ours", "ddp", "one-host", "int8"
+Costs = dict[str, float]
+"""One round's ``seconds`` per example, and its ``megabytes`` sent per host and step."""
+Measure = Callable[[], Awaitable[Costs]]
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A job on a network, with the rows that share it.
+
+    Attributes:
+        name: The start of its rows' names.
+        job: What every side trains.
+        targets: The target of each row, by the side that it compares with `OURS`.
+        buckets: The bucket sizes in MB of which DDP gets the fastest.
+        compiled: Whether DDP also tries `torch.compile`.
+        rate: Bits per second of each link.
+        hosts: The number of hosts.
+        half_speed: Whether the last host runs at half speed.
+        traffic: Whether the rows compare bytes instead of speed.
+    """
+
+    name: str
+    job: Job
+    targets: Mapping[str, float | None]
+    buckets: Sequence[float] = (1, 5, 25)
+    compiled: bool = False
+    rate: float = 1e9
+    hosts: int = 2
+    half_speed: bool = False
+    traffic: bool = False
+
+    def case(self, side: str) -> Case:
+        """Return the case that compares ``side`` with `OURS`."""
+        unit = "MB" if self.traffic else "examples/s"
+        sets = set_options(self.job.overrides)
+        params = {"recipe": self.job.recipe, "options": sets, "buckets": self.buckets}
+        return Case(f"{self.name}/{side}", unit, 1.0, params, self.targets[side])
+
+
+def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
+    """Return all scenarios, in the order of their rows."""
+    untargeted = dict.fromkeys((DDP, ONE_HOST))
+    small_batch = mlp.with_keys({"train.batch_size": TRAFFIC_BATCH_SIZE})
+    return [
+        Scenario("mlp/1gbit", mlp, {DDP: 0.9, ONE_HOST: 1.3}),
+        Scenario("transformer/1gbit", transformer, untargeted, (0.25, 1, 25), compiled=True),
+        Scenario("lenet/1gbit", lenet, untargeted, (0.25, 25), compiled=True),
+        Scenario("mlp/2.5gbit", mlp, untargeted, rate=2.5e9),
+        Scenario("mlp/10gbit", mlp, untargeted, rate=10e9),
+        Scenario("mlp/half-speed", mlp, {DDP: 1.15, ONE_HOST: 1.0}, half_speed=True),
+        *(
+            Scenario(
+                f"traffic/{hosts}-hosts",
+                small_batch,
+                {DDP: 1 / 1.1, INT8: 3.0 if hosts == 2 else None},
+                buckets=(25,),
+                hosts=hosts,
+                traffic=True,
+            )
+            for hosts in (2, 3, 4)
+        ),
+    ]
+
+
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure the selected rows; those of one scenario share their rounds."""
+    has_torch = is_installed("torch", reporter)
+    reporter.note(f"our speed is {PERIODS.under(settings)}")
+    with TemporaryDirectory(prefix="bench-") as directory:
+        mnist, *others = prepare_jobs(Path(directory), settings, reporter)
+        for scenario in scenarios(mnist if settings.quick else mnist.with_keys(MLP), *others):
+            sides = [side for side in scenario.targets if has_torch or side != DDP]
+            if sides := [side for side in sides if reporter.selects(scenario.case(side))]:
+                await _compare(settings, reporter, scenario, sides)
+
+
+async def _compare(
+    settings: Settings, reporter: Reporter, scenario: Scenario, sides: Sequence[str]
+) -> None:
+    job = scenario.job.with_keys({**ENDLESS, "device.select": settings.device})
+    periods = (TRAFFIC_PERIODS if scenario.traffic else PERIODS).under(settings)
+    links = equal_links(scenario.hosts, scenario.rate)
+
+    async def one_host() -> Costs:
+        async with network.hosts[0].running(*job.command("--peers=1")) as run:
+            return await _steady_costs(run, periods, network)
+
+    async def all_hosts(job: Job) -> Costs:
+        async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
+            await cluster.start()
+            last = cluster.peers[len(links) - 1].process.pid
+            async with _slowed(scenario, last), cluster.training(job) as run:
+                return await _steady_costs(run, periods, network)
+
+    async with open_network(links, settings.cores) as network, Children("lan", settings) as ranks:
+        runs: dict[str, Measure] = {
+            OURS: partial(all_hosts, job),
+            INT8: partial(all_hosts, job.with_keys({"train.compression": INT8})),
+            ONE_HOST: one_host,
+        }
+        if DDP in sides:
+            runs[DDP] = await _start_ddp(ranks, reporter, scenario, network)
+        selected = {side: runs[side] for side in (OURS, *sides)}
+        rounds = await alternate(reporter, selected, settings.rounds_or(ROUNDS, quick=1))
+    key = "megabytes" if scenario.traffic else "seconds"
+    costs = {side: [each[key] for each in results] for side, results in rounds.items()}
+    for side in sides:
+        ours, other = (INT8, OURS) if side == INT8 else (OURS, side)
+        against = {DDP: "torch DDP", ONE_HOST: "one host", OURS: "uncompressed"}[other]
+        reporter.add_costs(scenario.case(side), costs[ours], costs[other], against)
+
+
+async def _start_ddp(
+    children: Children, reporter: Reporter, scenario: Scenario, network: Network
+) -> Measure:
+    """Start and tune one rank per host; return the function that measures a round."""
+    settings, directory = children.settings, TemporaryDirectory(prefix="bench-")
+    start = partial(
+        children.start,
+        "rank",
+        ours=False,
+        ranks=scenario.hosts,
+        interface=INTERFACE,
+        rendezvous=f"file://{children.enter_context(directory)}/rendezvous",
+        compile=scenario.compiled and settings.torch_compile and not settings.quick,
+    )
+    processes = await asyncio.gather(
+        *(start(rank=n, cores=h.cores, prefix=h.prefix) for n, h in enumerate(network.hosts))
+    )
+    ranks = Ranks(processes)
+    async with _slowed(scenario, processes[-1].pid):
+        prepared = await ranks.prepare(scenario.case(DDP))
+    await ranks.wait_idle()
+    reporter.note(f"{scenario.name}: {ranks.description}, {prepared.variant}")
+
+    async def measure() -> Costs:
+        async with _slowed(scenario, processes[-1].pid):
+            costs = await ranks.measure()
+        await ranks.wait_idle()
+        return costs
+
+    return measure
+
+
+async def _steady_costs(run: Command, periods: Periods, network: Network) -> Costs:
+    steady = await sample_progress(run, periods, lambda: {"bytes": network.traffic})
+    megabytes = slope(steady, "bytes", "step") / len(network.hosts) / 1e6
+    return {"seconds": slope(steady, "time", "examples"), "megabytes": megabytes}
+
+
+async def sample_progress(
+    run: Command, periods: Periods, read_counters: Callable[[], Mapping[str, float]]
+) -> list[Event]:
+    """Return the progress events of a run's steady state, each with the counters at its time.
+
+    Raises:
+        NotReady: The run ended first.
+    """
+    events: list[Event] = []
+
+    def window() -> list[Event] | None:
+        events.extend({**event, **read_counters()} for event in run.events[len(events) :])
+        return steady_progress(events, periods)
+
+    return await run.until(window, "train long enough")
+
+
+@contextlib.asynccontextmanager
+async def _slowed(scenario: Scenario, group: int) -> AsyncIterator[None]:
+    """If the scenario has a host at half speed, stop its process group for half of the time.
+
+    A busy process on the same core would not do: it takes less from a side that has more threads.
+    """
+
+    async def throttle() -> None:
+        credit = 0.0  # sleeps last longer than they should, so the pauses make up the difference
+        with contextlib.suppress(ProcessLookupError):
+            while scenario.half_speed:
+                started = time.monotonic()
+                await asyncio.sleep(RUN_SECONDS)
+                os.killpg(group, signal.SIGSTOP)
+                stopped = time.monotonic()
+                credit += stopped - started
+                try:
+                    await asyncio.sleep(credit)
+                finally:
+                    os.killpg(group, signal.SIGCONT)
+                credit -= time.monotonic() - stopped
+
+    task = asyncio.create_task(throttle())
+    try:
+        yield
+    finally:
+        await cancel_and_wait(task)
+
+
+SUITE = Suite(
+    "lan",
+    "BSP between hosts on Ethernet, excluding startup, vs. PyTorch DDP and vs. one host",
+    (
+        "hosts are network namespaces of one core; ours has its defaults: two replicas and TLS",
+        "DDP: Gloo without TLS, fused optimizer, bucket views, static graph; its fastest bucket size",
+    ),
+    run,
+)
+
+ROLES = {"rank": rank_role}
