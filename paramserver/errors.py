@@ -227,6 +227,13 @@ class StepNotOpen(Rejected):
     """
 
 
+class NotStaged(Rejected):
+    """A push refers to sums that its worker has sent ahead, but the shard does not have them.
+
+    The worker then sends the push again, with the sums.
+    """
+
+
 class ShadowLost(Rejected):
     """A shard cannot answer a compressed pull with a difference to the weights that the worker holds.
 

@@ -167,7 +167,7 @@ class OptimizerRunner:
             bounded, finite = largest < BOUND_BITS, largest < INFINITY_BITS
         if not finite:
             states = [array for update in updates for array in update.state]
-            for array, before in zip(states, backup, strict=True):
+            for array, before in zip(states, backup, strict=False):  # no backup if `safe`
                 np.copyto(array, before)
             raise NotFinite(f"the {self.spec.name} update would write NaN or infinity")
         return bounded

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until
     from paramserver.client.routing import GroupCall, Router, find_table
     from paramserver.client.run_config import cluster_flags, list_runs, read_run_config
-    from paramserver.client.steps import PartialSum, StepOutcome, StepPush
+    from paramserver.client.steps import PartialSum, StepOutcome, StepPush, body_for
     from paramserver.client.sync import SyncSparseTable
     from paramserver.client.table import TableClient
     from paramserver.client.values import MAX_EXACT_INTEGER

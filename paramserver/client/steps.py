@@ -18,7 +18,7 @@ from paramserver.client.rows import RowPayload
 from paramserver.config import MAX_UNUSED_RANGES, Groups, Ranges, Rows, global_norm, overlapping
 from paramserver.errors import DeadlineExceeded
 from paramserver.shard import Encoded
-from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, Subtree
+from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
 
 MAX_SUMS_BYTES = 64 * 1024 * 1024
 """The maximum bytes of partial sums in one request, which keeps it below the frame limit.
@@ -184,7 +184,7 @@ class StepPush:
         """
         group, retry, refs, held = call.group, call.retry, call.refs, 0.0
         while True:
-            reply = await self._request(call, refs)
+            reply = await self._request(call, replace(self._message, slices=refs))
             held += reply.held
             if reply.closed or reply.squares:
                 break
@@ -209,17 +209,21 @@ class StepPush:
         if reply.closed:
             self._open.difference_update(group.indices)
             self._committed.append(reply.committed)
-            if self._into is not None:
-                self._into.record_versions(group.indices, reply.versions)
+            if self._into is not None and reply.versions:
+                self._record_weights(self._into, group.indices, reply.versions)
 
-    async def _request(self, call: GroupCall, refs: list[SliceRef]) -> PushSumsReply:
+    def _record_weights(
+        self, into: PulledTable, indices: Sequence[int], versions: Sequence[SliceVersion]
+    ) -> None:
+        into.record_versions(indices, versions)
+
+    async def _request(self, call: GroupCall, message: PushSums) -> PushSumsReply:
         """Send one request to a primary. The sums are left out if the primary already has them."""
-        group, retry, timeout = call.group, call.retry, self._router.timeout
-        message = replace(self._message, slices=refs)
+        group, retry, timeout, refs = call.group, call.retry, self._router.timeout, message.slices
         body = [body_for(call, partial.encoded or partial.values) for partial in self._sums]
         rows: list[list[memoryview]] = []
         if self._delivered.issuperset(refs):
-            message, body = replace(message, subtrees=[], groups=()), []
+            message, body = replace(message, subtrees=[], groups=(), staged=0), []
         elif self._rows:
             counts, rows = map(
                 list, zip(*(payload.of(group) for payload in self._rows), strict=True)
@@ -232,6 +236,10 @@ class StepPush:
             message = _restricted(message, group.start, group.stop)
             ranges = max(len(subtree.unused) for subtree in message.subtrees)
             count = min(count, max(MAX_UNUSED_RANGES // max(ranges, 1), 1))
+        if message.staged:
+            body = []
+        if len(body) > count:
+            message = replace(message, handed=0)  # its positions refer to all of the sums
         while len(body) > count:
             leading, rest = message.subtrees[:count], message.subtrees[count:]
             ahead = replace(message, subtrees=leading, wait=0.0, return_weights=False)
@@ -240,9 +248,9 @@ class StepPush:
         if self._bounded:
             timeout = min(timeout, retry.remaining + message.wait)
             message = replace(message, wait=min(message.wait, retry.remaining))
-        into = None if self._into is None else [call.part(self._into.weights)]
+        into = [call.part(self._into.weights)] if self._into and message.return_weights else None
         reply = await call.request(message, [*body, *chain(*rows)], into=into, timeout=timeout)
-        if body:
+        if message.subtrees:
             self._delivered.update(refs)
             self.result.duplicates += reply.duplicates
             self.result.slices += len(refs) - reply.duplicates

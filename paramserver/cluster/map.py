@@ -26,7 +26,7 @@ from pydantic import (
 from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
-from paramserver.cluster.leader.placement import place
+from paramserver.cluster.leader.placement import interleave, place
 from paramserver.config import (
     FOLDER_PATTERN,
     MAX_SAFE_INTEGER,
@@ -431,6 +431,8 @@ class ClusterMap(FrozenModel):
             shards = self._least_loaded_first(shards)
         hosts = [shard.host for shard in shards]
         chains = balanced(place(spec.slices, hosts, replicas), hosts)
+        if spec.has_dense_steps and attempt is not None and len(set(hosts)) > 1:
+            chains = interleave(chains)
         entry = TableEntry(
             spec=spec,
             attempt=attempt if attempt is not None else revision % (1 << 32),

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
@@ -136,6 +137,10 @@ class Applier:
             return loop.run_in_executor(self._thread, function, self._codec_runner)
         except RuntimeError:
             raise ConnectionLost("this shard is shutting down") from None
+
+    async def run_replay(self, table: ShardTable, replay: Callable[[Runners, CodecRunner], T]) -> T:
+        """Call ``replay`` with a table's optimizers on the applier's thread, between two jobs."""
+        return await self.run_codec(partial(replay, await self._prepare(table)))
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
         """Decode a push on the applier's thread, after the table's earlier work has finished.

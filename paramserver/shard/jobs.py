@@ -144,7 +144,27 @@ class Merge:
     checksum: str = ""
 
 
-Op = Sum | Average | Updates | Copy | CheckBounded | Combine | Dot | Clamp | SumSquares | Merge
+@dataclass(slots=True)
+class Checksum:
+    """An operation that stores the hash of ``arrays`` in ``result``."""
+
+    arrays: Sequence[Floats]
+    result: str = ""
+
+
+Op = (
+    Sum
+    | Average
+    | Updates
+    | Copy
+    | CheckBounded
+    | Combine
+    | Dot
+    | Clamp
+    | SumSquares
+    | Merge
+    | Checksum
+)
 
 
 class Job:
@@ -195,6 +215,8 @@ class Job:
                     _clamp(values, limit)
                 case SumSquares(values, results):
                     results.append(_sum_squares(values))
+                case Checksum() as op:
+                    op.result = checksum_of(op.arrays)
                 case Merge() as op:
                     _merge(op)
                     self.bounded = False
@@ -213,7 +235,7 @@ def _cost(op: Op) -> float:
         return (overhead + per_element * op.total.nbytes / 4) * len(op.summands)
     if isinstance(op, Combine):
         return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.summands) + 1)
-    if isinstance(op, CheckBounded):
+    if isinstance(op, CheckBounded | Checksum):
         return sum([overhead + per_element * array.size for array in op.arrays])
     if isinstance(op, Dot):
         return overhead + 2 * per_element * op.left.nbytes / 4

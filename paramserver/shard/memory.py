@@ -15,7 +15,7 @@ MIN_RECYCLED_SIZE = 1 << 15
 From this size on, the C allocator may return a freed array's pages to the operating system.
 """
 MAX_RECYCLED = 6
-"""The number of unused arrays of each size that a `Recycler` keeps.
+"""The number of unused arrays of each size that a `Recycler` keeps by default.
 
 Six arrays hold the weights and the Adam state of two slices.
 """
@@ -57,23 +57,29 @@ def allocate_resident(size: int) -> Floats:
 
 
 class Recycler:
-    """Makes copies of arrays, reusing the memory of earlier copies that were garbage collected.
+    """Allocates arrays, reusing the memory of earlier arrays that were garbage collected.
 
     Writing to newly allocated memory takes three times as long, because of page faults. Unlike the
-    arrays of a `BufferPool`, these arrays need not be released explicitly.
+    arrays of a `BufferPool`, these arrays need not be released explicitly. Up to ``capacity`` unused
+    arrays of each size are kept.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, capacity: float = MAX_RECYCLED) -> None:
+        self._capacity = capacity
         self._free: dict[int, list[Floats]] = {}
+
+    def empty(self, size: int) -> Floats:
+        """Return an uninitialized, aligned array of ``size`` elements, or raise `OutOfMemory`."""
+        if size < MIN_RECYCLED_SIZE:
+            return allocate(size)
+        free = self._free.setdefault(size, [])
+        return np.asarray(_Loan(free.pop() if free else allocate(size), free, self._capacity))
 
     def copy(self, values: Floats) -> Floats:
         """Return an aligned copy of an array, or raise `OutOfMemory`."""
-        if values.size < MIN_RECYCLED_SIZE:
-            return copy_array(values)
-        free = self._free.setdefault(values.size, [])
-        memory = free.pop() if free else allocate(values.size)
-        memory[:] = values
-        return np.asarray(_Loan(memory, free))
+        copy = self.empty(values.size)
+        copy[:] = values
+        return copy
 
 
 class _Loan:
@@ -82,12 +88,12 @@ class _Loan:
     NumPy keeps this object alive as the ``base`` of the array and of all its views.
     """
 
-    def __init__(self, memory: Floats, free: list[Floats]) -> None:
-        self._memory, self._free = memory, free
+    def __init__(self, memory: Floats, free: list[Floats], capacity: float) -> None:
+        self._memory, self._free, self._capacity = memory, free, capacity
         self.__array_interface__ = memory.__array_interface__
 
     def __del__(self) -> None:
-        if len(self._free) < MAX_RECYCLED:
+        if len(self._free) < self._capacity:
             self._free.append(self._memory)
 
 

@@ -272,6 +272,10 @@ class PushSums(RequestMessage[PushSumsReply]):
         rows_checked: True if the rows were pulled with `PullRows.in_step`, which checked that they
             fit. The shard then accepts them even if it is full.
         encoded: True if the dense sums are compressed with the table's codec.
+        staged: If not 0, the request has no body, because the worker has sent it in a `StageSums` with
+            this token. The shard replies `NotStaged` if it lacks that body.
+        handed: If not 0, the worker has also given the body to the slice's first backup, in a
+            `StageSums` with this token. The primary then need not send it there.
     """
 
     lends_body = True
@@ -292,6 +296,33 @@ class PushSums(RequestMessage[PushSumsReply]):
     groups: BoundedGroups = ()
     rows_checked: bool = False
     encoded: bool = False
+    staged: Count = 0
+    handed: Count = 0
+
+
+@message(75)
+class StageSumsReply:
+    """Reply to `StageSums`: ``stored`` is False if the shard had no room for the body."""
+
+    stored: bool
+
+
+@message(74)
+class StageSums(RequestMessage[StageSumsReply]):
+    """Send a replica the body of a `PushSums` for one slice, before that push; see
+    `paramserver.shard.dense.staging`.
+
+    ``token`` is different for each set of sums that a worker computes.
+    """
+
+    lends_body = True
+
+    table: str
+    worker: Name
+    incarnation: int
+    step: Count
+    slice: Count
+    token: Count
 
 
 @message(73)

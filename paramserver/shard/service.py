@@ -16,6 +16,7 @@ from paramserver.errors import (
     BadMessage,
     NonFinite,
     NotReady,
+    NotStaged,
     ParamserverError,
     WrongAttempt,
 )
@@ -33,6 +34,7 @@ from paramserver.shard import loading, replies
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly
+from paramserver.shard.dense.staging import Staging
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.messages import (
@@ -51,6 +53,8 @@ from paramserver.shard.messages import (
     PushSumsReply,
     RoundRules,
     SliceRef,
+    StageSums,
+    StageSumsReply,
 )
 from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.rounds.state import (
@@ -130,6 +134,14 @@ class Shard:
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
+        staging = self._store.staging
+        self._store.staging = {
+            name: old
+            if (old := staging.get(name)) and old.attempt == entry.attempt
+            else Staging(entry)
+            for name, entry in cluster_map.tables.items()
+            if entry.spec.has_dense_steps
+        }
         if any(entry.spec.rows or entry.spec.compression for entry in cluster_map.tables.values()):
             self._store.memory.dense = sum(
                 table_bytes(entry.spec, entry.replicas)
@@ -484,9 +496,38 @@ class Shard:
             lambda: replies.push_reply(push, committed=not push.in_flight_mask),
         )
 
+    @handles(StageSums)
+    def _stage_sums(self, request: Request[StageSums]) -> Response:
+        message, staging = request.message, self._store.staging.get(request.message.table)
+        if len(request.body) % 4:
+            raise BadMessage(f"staged sums have {len(request.body)} bytes, not a multiple of 4")
+        if staging is None or staging.attempt != request.attempt:
+            return Response(StageSumsReply(False))
+        worker, body = (
+            PeerId(message.worker, message.incarnation),
+            np.frombuffer(request.body, "f4"),
+        )
+        stored = staging.put(message.slice, worker, message.step, message.token, body)
+        return Response(StageSumsReply(stored))
+
+    def _staged_body(self, request: Request[PushSums]) -> memoryview:
+        """Return the body that a push's worker has sent ahead, or raise `NotStaged`."""
+        message, worker = (
+            request.message,
+            PeerId(request.message.worker, request.message.incarnation),
+        )
+        _, (slice_, *_) = self._find(request, message.table, message.slices)
+        staging = self._store.staging.get(message.table)
+        body = staging.take(slice_.index, worker, message.step, message.staged) if staging else None
+        if body is None:
+            raise NotStaged(f"slice {slice_.name} lacks the sums that {worker} has staged")
+        return body.data.cast("B")
+
     @handles(PushSums)
     def _push_sums(self, request: Request[PushSums]) -> HandlerResult:
         message = request.message
+        if message.staged:
+            request.body = self._staged_body(request)
         if not message.encoded:
             return self._decoded_sums(request, None)
         table, slices = self._find(request, message.table, message.slices)
@@ -544,9 +585,11 @@ class Shard:
                 f"{what} of step {message.step} for table {table.name!r}, pushed by "
                 f"{message.worker}, contains NaN or infinity"
             )
-        body = HeldBody(self._bodies, size_class(len(request.body)), request.keep().release)
+        size = 0 if message.staged else size_class(len(request.body))  # of the receive budget
+        body = HeldBody(self._bodies, size, request.keep().release)
         try:
-            new = accept_sums(table, message, slices, values, norm, body, rows)
+            encoded = request.body if message.encoded else None
+            new = accept_sums(table, message, slices, values, norm, body, rows, encoded)
         finally:
             body.release()
         self._advance(table, new)

@@ -10,7 +10,7 @@ from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import BufferPool
-from paramserver.shard.replication.messages import DedupEntry, RoundUpdate
+from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.vectors.store import Vectors
 
@@ -92,10 +92,10 @@ class Round:
 
 
 @dataclass(frozen=True, slots=True)
-class AppliedRound:
-    """The DiLoCo round that produced a replica's newest weights, in the form sent to its successor."""
+class LastUpdate:
+    """The step or round that produced a replica's newest weights, in the form sent to its successor."""
 
-    update: RoundUpdate
+    update: StepUpdate | RoundUpdate
     payload: Sequence[Floats]
 
 
@@ -123,8 +123,8 @@ class Slice:
         vectors: The solver vectors.
         rows: The slice's part of the sparse tables, if any. It is updated just before `publish`.
         round: In DiLoCo, the open round, if any.
-        applied_round: The DiLoCo round that produced ``current``. It is kept until the successor has
-            it.
+        last_update: The step or round that produced ``current``, if the successor is to replay it. It
+            is kept until the successor has it.
         past_rounds: The number of examples in each of the latest rounds that this primary applied,
             newest first.
         shadows: With compression, the weights that the workers hold.
@@ -161,7 +161,7 @@ class Slice:
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
         self.round: Round | None = None
-        self.applied_round: AppliedRound | None = None
+        self.last_update: LastUpdate | None = None
         self.past_rounds: tuple[int, ...] = ()
         self.shadows: SliceShadows | None = None
         self.bounded = False
@@ -242,7 +242,7 @@ class Slice:
         self.n += 1
         self.step += self.has_steps
         self.current = Weights(array, self.n, self.step)
-        self.bounded, self.applied_round = bounded, None
+        self.bounded, self.last_update = bounded, None
         if self.has_steps:
             if self.sums.square is not None:
                 self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from paramserver.config import TableSpec
 from paramserver.errors import BadMessage, Moved, UnknownTable
+from paramserver.shard.dense.staging import Staging
 from paramserver.shard.messages import PushedSlice, SliceRef
 from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.slice import Slice
@@ -16,11 +17,13 @@ class SliceStore:
     """The tables of which one shard serves slices.
 
     ``tables`` holds them by name, and ``memory`` accounts for the memory of their rows.
+    ``staging`` has the staged sums of each BSP table, also if the shard holds only backups of it.
     """
 
     def __init__(self, memory: RowMemory | None = None) -> None:
         self.memory = memory or RowMemory()
         self.tables: dict[str, ShardTable] = {}
+        self.staging: dict[str, Staging] = {}
 
     def __repr__(self) -> str:
         return f"<SliceStore of {list(self.tables.values())}>"

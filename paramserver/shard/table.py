@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
@@ -15,7 +16,7 @@ from paramserver.shard.compression.slices import SliceCodec
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Job
-from paramserver.shard.memory import BufferPool
+from paramserver.shard.memory import BufferPool, Recycler
 from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.rows.partition import RowMemory, RowPartition
 from paramserver.shard.slice import DEMOTED, Slice
@@ -37,6 +38,9 @@ class TableReplication(Protocol):
 
     def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
         """Append a change to the slices' replication logs; ``entry`` is None for a BSP step."""
+
+    def replays_steps(self, slice_: Slice) -> bool:
+        """Return True if a slice's successor may be sent a step's gradient instead of its result."""
 
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
         """Return a predicate that is True once the slices' current changes are committed.
@@ -87,6 +91,8 @@ class ShardTable:
         self.slices: dict[int, Slice] = {}
         self.blocked: dict[int, Slice] = {}
         self.buffers = BufferPool()
+        self.gradients = Recycler(math.inf)
+        """Allocates the summed gradients that are kept until the backups have replayed their steps."""
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
         """The object that replicates the slices, or None if the shard runs without a replicator."""
@@ -134,16 +140,17 @@ class ShardTable:
         if slice_ is not None:
             slice_.chain_version = chain_version
             return
-        size = self.bounds[index + 1] - self.bounds[index]
-        name = f"{self.name}/{index}"
-        sums = StepSums(size, self.buffers, self.spec.combine, clips=self.spec.optimizer.clips)
-        self.slices[index] = Slice(
-            name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps
-        )
+        self.slices[index] = self.new_slice(index, chain_version)
         if self.spec.rows:
             self.slices[index].rows = RowPartition(self.spec, self.memory)
         if self.codec is not None:
             self.slices[index].shadows = SliceShadows(self.codec, index)
+
+    def new_slice(self, index: int, chain_version: int) -> Slice:
+        """Return an uninitialized dense slice, without adding it to the table."""
+        size, name = self.bounds[index + 1] - self.bounds[index], f"{self.name}/{index}"
+        sums = StepSums(size, self.buffers, self.spec.combine, clips=self.spec.optimizer.clips)
+        return Slice(name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps)
 
     def remove_slice(self, index: int) -> None:
         """Remove a slice, its partial sums and its deduplication records."""

@@ -32,6 +32,10 @@ class PeerContext(Protocol):
         """The peer's name and incarnation."""
 
     @property
+    def address(self) -> str:
+        """The address that the peer advertises, as ``host:port``."""
+
+    @property
     def roles(self) -> tuple[str, ...]:
         """The names of all roles of the peer."""
 

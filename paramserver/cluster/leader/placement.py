@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from paramserver.cluster.leader.balance import Layout, Replicas, merge
+
 BACKUP_FANOUT = 3
 """Maximum number of shards that share the backups of one primary; this bounds the map's size."""
+MAX_STRIPES = 32
+"""The maximum number of ranges into which `interleave` divides a table, which bounds the map's size."""
 
 
 def assign(count: int, members: int) -> tuple[int, ...]:
@@ -35,6 +39,24 @@ def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, t
         for primary, count in Counter(assign(slices, len(hosts))).items()
         for block in _extend((primary,), count, hosts, replicas)
     ]
+
+
+def interleave(layout: Layout) -> Layout:
+    """Reorder a table's chains, so that the primaries take turns along the table.
+
+    Workers send a gradient from its end to its start, and need the weights in the opposite order. With
+    one contiguous range per primary, all traffic would pass through one host's link at a time.
+    """
+    chains: dict[int, list[Replicas]] = {}
+    for slices, chain in layout:
+        chains.setdefault(chain[0], []).extend([chain] * slices)
+    turns = max(MAX_STRIPES // len(chains), 1)
+    numbered = [
+        (turn, chain)
+        for own in chains.values()
+        for turn, chain in zip(assign(len(own), turns), own, strict=True)
+    ]
+    return merge([(1, chain) for _, chain in sorted(numbered, key=lambda item: item[0])])
 
 
 def _extend(

@@ -21,6 +21,7 @@ because each additional slice makes requests for rows more expensive.
 """
 
 
+@lru_cache(maxsize=64)
 def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ...]:
     """Partition a table of ``size`` elements into slices.
 

@@ -97,14 +97,14 @@ REPLICATION: tuple[MetricSpec[dict[str, int]], ...] = (
         "sent_bytes",
     ),
     MetricSpec(
-        "replication_replayed_rounds_total",
+        "replication_replayed_updates_total",
         "DiLoCo rounds of a slice that this peer computed as a backup.",
-        "replayed_rounds",
+        "replayed_updates",
     ),
     MetricSpec(
-        "replication_mismatched_rounds_total",
+        "replication_mismatched_updates_total",
         "Replayed rounds that differed from the primary's, and were then received in full.",
-        "mismatched_rounds",
+        "mismatched_updates",
     ),
 )
 COORDINATOR: tuple[MetricSpec[CoordinatorDocument], ...] = (

@@ -15,6 +15,8 @@ import math
 from collections.abc import Sequence
 from typing import cast
 
+import numpy as np
+
 from paramserver.base import Floats, PeerId, Span
 from paramserver.config import (
     Groups,
@@ -31,12 +33,17 @@ from paramserver.config import (
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
-from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
+from paramserver.shard.jobs import Checksum, Clamp, Job, Op, Sum, SumSquares
+from paramserver.shard.memory import copy_array
 from paramserver.shard.messages import PushSums
+from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSum, StepUpdate
 from paramserver.shard.rows.update import RowUpdate, missing_bytes
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import LastUpdate, Slice
 from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
 from paramserver_kernels.errors import NotFinite
+
+MAX_REPLAYED_RANGES = 1024
+"""A step with more parameter groups and unused ranges than this is replicated by its result."""
 
 
 def accept_sums(
@@ -47,6 +54,7 @@ def accept_sums(
     norm: float,
     body: HeldBody,
     rows: Sequence[Sequence[Rows]] = (),
+    encoded: memoryview | None = None,
 ) -> list[Slice]:
     """Add a push's partial sums to the slices that lack them. A rejected push changes nothing.
 
@@ -60,6 +68,7 @@ def accept_sums(
         body: The request body that contains ``values``. Each sum that is kept takes a reference to
             it.
         rows: For each subtree, the sum for each slice's rows, if the table has sparse tables.
+        encoded: The compressed form of ``values``, if the push had one.
 
     Returns:
         The slices for which at least one of the sums was new.
@@ -87,6 +96,10 @@ def accept_sums(
     ]
     if rows and not message.rows_checked:
         _require_room(table, [(s, rows[i][at]) for at, s in enumerate(slices) for i in missing[at]])
+    # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
+    payloads: list[Floats] = []
+    if encoded and len(slices) == 1 and _replays_steps(table, slices[0]):
+        payloads = np.split(copy_array(np.frombuffer(encoded, np.float32)), len(spans))
     start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
     for at, (slice_, indices, own) in enumerate(zip(slices, missing, groups, strict=True)):
         for i in indices:
@@ -98,6 +111,11 @@ def accept_sums(
             subtree = SubtreeSum(spans[i], examples, weight, unused, norm, part, body.acquire())
             if rows:
                 subtree.rows = rows[i][at]
+            if payloads:
+                origin = message.worker, message.incarnation, message.handed, i
+                subtree.encoded = (
+                    (EncodedSum(spans[i].start, spans[i].stop, *origin), payloads[i]),
+                )
             slice_.sums.add(subtree, message.microbatches)
         if indices:
             slice_.sums.learning_rate, slice_.sums.groups = message.learning_rate, own
@@ -109,6 +127,10 @@ def accept_sums(
     table.applied += bool(new)
     table.duplicates += bool(spans) and not new
     return new
+
+
+def _replays_steps(table: ShardTable, slice_: Slice) -> bool:
+    return table.replication is not None and table.replication.replays_steps(slice_)
 
 
 def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) -> None:
@@ -270,6 +292,7 @@ class StepWork(Work):
         self._changes: list[Change] = []
         self._row_update: RowUpdate | None = None
         self._gradients: list[tuple[Slice, Floats]] = []
+        self._replayed: list[tuple[Change, list[EncodedSum], list[Floats], Checksum]] = []
         for slice_ in slices:
             sums = slice_.sums
             if sums.is_complete and _can_apply(table, slice_):
@@ -293,6 +316,10 @@ class StepWork(Work):
         """True if any slice has sums to add or a step to apply, so that this work needs to run."""
         return bool(self._open or self._measuring or self._closing)
 
+    def closes(self, slice_: Slice | None) -> bool:
+        """Return True if this work applies a step to ``slice_``."""
+        return slice_ in self._closing
+
     def prepare(self) -> Job:
         """Return the job that adds the sums and updates the weights."""
         table, combine = self.table, self.table.spec.combine
@@ -315,6 +342,7 @@ class StepWork(Work):
         outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
         adding = [slice_.sums for slice_ in (*still_open, *closing)]
         sizes = [size for sums in adding for size in sums.buffer_sizes()]
+        kept = {s: table.gradients.empty(s.size) for s in closing if _replays_steps(table, s)}
         buffers = iter(table.buffers.acquire(sizes + outputs))
         # All allocations succeeded, so nothing below can fail.
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
@@ -336,8 +364,36 @@ class StepWork(Work):
                 assert slice_.sums.global_norm is not None
                 change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)
             self._changes.append(change)
+            if slice_ in kept and len(change.groups) + len(change.unused) <= MAX_REPLAYED_RANGES:
+                ops += self._keep_for_replay(change, total, kept[slice_])
         ops += update_ops(table, self._changes)
-        return Job(ops)
+        return Job([*ops, *(checksum for *_, checksum in self._replayed)])
+
+    def _keep_for_replay(self, change: Change, total: SubtreeSum, kept: Floats) -> list[Op]:
+        """Keep a step's gradient for the backup, in its smallest form, unless the result is smaller.
+
+        The result is no larger than the summed gradient if the optimizer has no state.
+
+        Returns:
+            The operations that write the summed gradient to ``kept``, if that form was chosen.
+        """
+        slice_ = change.slice
+        checksum = Checksum((change.out, *slice_.state))
+        pushes = sorted(total.encoded, key=lambda push: push[0].start)
+        sums, payload = [sum_ for sum_, _ in pushes], [p for sum_, p in pushes if not sum_.token]
+        if (
+            sum([sum_.stop - sum_.start for sum_ in sums]) == len(total.span)
+            and len(sums) <= MAX_ENCODED_PUSHES
+            and sum([part.size for part in payload]) < slice_.size
+            and self.table.spec.optimizer.clip_value is None
+        ):
+            self._replayed.append((change, sums, payload, checksum))
+        elif slice_.state:
+            summands = [(part, 1) for part in (change.gradient, change.addend) if part is not None]
+            change.gradient, change.addend = kept, None
+            self._replayed.append((change, [], [kept], checksum))
+            return [Sum(kept, summands, first=True)]
+        return []
 
     def _clipping_ops(self, slice_: Slice) -> list[Op]:
         """Return the operations that clip a step's summed gradient by value and sum its squares."""
@@ -365,6 +421,9 @@ class StepWork(Work):
             self._row_update.apply()
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
+        for c, sums, payload, checksum in self._replayed:
+            factors = c.scale, c.clip, c.learning_rate, c.groups, c.unused, c.state_scale
+            c.slice.last_update = LastUpdate(StepUpdate(*factors, sums, checksum.result), payload)
         if table.replication is not None:
             table.replication.record([change.slice for change in self._changes], None)
         for slice_, gradient in self._gradients:

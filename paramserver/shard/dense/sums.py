@@ -23,6 +23,7 @@ from paramserver.base import Doubles, Floats, Span
 from paramserver.config import Combine, Groups, Ranges, Rows, add_blocks, intersection, parent
 from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import BufferPool
+from paramserver.shard.replication.messages import EncodedSum
 
 MAX_HELD_BYTES = 32 * 1024 * 1024
 """The maximum bytes of request bodies that a shard keeps for sums that wait for other pushes.
@@ -94,6 +95,8 @@ class SubtreeSum:
         operands: The two sums that are still to be added, or a single sum that is to be copied.
         rows: The summed gradients of the slice's rows. Unlike ``values``, they are added immediately,
             and never refer to a request body.
+        encoded: The compressed sums that this one consists of, with their payloads, if the backup may
+            be sent those.
     """
 
     span: Span
@@ -106,6 +109,7 @@ class SubtreeSum:
     buffer: Floats | None = None
     operands: tuple[SubtreeSum, ...] = ()
     rows: Rows = ()
+    encoded: tuple[tuple[EncodedSum, Floats], ...] = ()
 
     def free(self, buffers: BufferPool) -> None:
         """Release the memory of this sum and of its operands."""
@@ -228,6 +232,7 @@ class StepSums:
                 new.norm + sibling.norm,
                 operands=(new, sibling),
                 rows=tuple(map(add_blocks, new.rows, sibling.rows)),
+                encoded=new.encoded + sibling.encoded,
             )
         self._hold(new)
 
@@ -252,7 +257,11 @@ class StepSums:
         """
         for held in [held for held in self._held.values() if held.body is not None]:
             totals = held.examples, held.weight, held.unused, held.norm
-            self._hold(SubtreeSum(held.span, *totals, operands=(held,), rows=held.rows))
+            self._hold(
+                SubtreeSum(
+                    held.span, *totals, operands=(held,), rows=held.rows, encoded=held.encoded
+                )
+            )
 
     def _roots(self) -> Iterable[SubtreeSum]:
         """Return the sums that `plan` has to compute.

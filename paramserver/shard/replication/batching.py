@@ -10,22 +10,29 @@ from paramserver.base import Clock, Floats
 from paramserver.cluster import Batch
 from paramserver.errors import ParamserverError
 from paramserver.shard.dense.pushes import SequencedPush
+from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
 from paramserver.shard.replication.messages import (
     DedupEntry,
     EntryKind,
     SliceBatch,
+    StepUpdate,
     VectorsState,
 )
-from paramserver.shard.replication.rounds import count_updates
+from paramserver.shard.replication.replay import count_updates, pushes_of
 from paramserver.shard.replication.rows import OutgoingRows, export_rows
 from paramserver.shard.replication.slice_replica import BackupState, Change, SliceReplica
-from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice, Weights
+from paramserver.shard.slice import RETAINED_STEPS, LastUpdate, Slice, Weights
 from paramserver.shard.table import ShardTable, Work
 from paramserver.shard.vectors.store import Vectors
 
 MAX_BODY_BYTES = 8 * 1024 * 1024
 """Payload size in bytes after which no further slice is added to a message."""
+STEP_CHARGE = 4
+"""A step that is to be replayed counts as this many times its size toward `MAX_BODY_BYTES`.
+
+The worker beside the backup waits for the step, and can use each slice as soon as it has arrived.
+"""
 MAX_ENTRIES = 2048
 """Number of deduplication entries after which no further slice is added to a message."""
 MAX_CHANGES_BYTES = 768 << 10
@@ -78,8 +85,8 @@ class OutgoingBatch(NamedTuple):
         (replica.on_ack if acked else replica.on_failure)(self.batch)
         if self.rows is not None and self.rows.pinned is not None:
             self.rows.pinned.release()
-        if self.message.round is not None and not acked:
-            self.local.discard_round()  # the successor may be unable to reproduce its result
+        if self.message.update is not None and not acked:
+            self.local.discard_update()  # the successor may be unable to reproduce its result
         if self.primary is None:
             self.local.trim()
             return
@@ -109,8 +116,12 @@ class MessageBudget:
         """Deduct one slice's batch from the budget."""
         # The successor reports no progress while it decodes, and top-k data can grow a thousandfold.
         # So each element to decode is charged at least 4 bits.
-        self._bytes -= max(sum(array.nbytes for array in outgoing.body), outgoing.decoded // 2)
+        size = max(sum(array.nbytes for array in outgoing.body), outgoing.decoded // 2)
         self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
+        if isinstance(step := outgoing.message.update, StepUpdate):
+            size *= STEP_CHARGE
+            self._entries -= len(step.groups) + len(step.unused) + len(step.encoded)
+        self._bytes -= size
         if outgoing.rows is not None:
             self._bytes -= outgoing.rows.nbytes
             self._entries -= len(outgoing.rows.inline)
@@ -130,12 +141,14 @@ class BuildBatchesWork(Work):
         self._clock = clock
 
     def may_overtake(self, earlier: Work) -> bool:
-        """Return True if ``earlier`` is an SSP or ASP push that updates none of this work's slices.
+        """Return True if ``earlier`` is a push or a step that updates none of this work's slices.
 
         A large push arrives as many requests, each for different slices. If this work waited for all
         of them, the first slices would be replicated and acknowledged long after their update. It
         does wait for pushes to its own slices, so that a single batch covers them all.
         """
+        if isinstance(earlier, StepWork):
+            return not any(earlier.closes(local.primary) for local in self._slices)
         if not isinstance(earlier, SequencedPush):
             return False
         updated = set(earlier.new)
@@ -152,8 +165,8 @@ class BuildBatchesWork(Work):
             if slice_ is None or issued is None:
                 continue
             batch, pinned = _sendable(issued), list[Weights]()
-            if (applied := _only_round(slice_, batch)) is not None:
-                outgoing = _round_batch(local, issued, slice_, applied, slice_.size)
+            if (applied := _only_update(slice_, batch)) is not None:
+                outgoing = _replay_batch(local, issued, slice_, applied, slice_.size)
                 pinned = slice_.pin_newest(previous=0)  # the acknowledgment commits this version
                 self.batches.append(outgoing._replace(primary=slice_, pinned=pinned))
                 budget.consume(outgoing)
@@ -197,8 +210,8 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
         if issued is None:
             continue
         batch = _sendable(issued)
-        if (applied := _only_round(backup, batch)) is not None:
-            batches.append(_round_batch(local, issued, backup, applied, backup.arrays[0].size))
+        if (applied := _only_update(backup, batch)) is not None:
+            batches.append(_replay_batch(local, issued, backup, applied, backup.arrays[0].size))
             budget.consume(batches[-1])
             continue
         body = [*backup.arrays] if _needs_weights(batch) else []
@@ -237,31 +250,31 @@ def _sendable(batch: Batch[Change]) -> Batch[Change]:
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
-def _only_round(source: Slice | BackupState, batch: Batch[Change]) -> AppliedRound | None:
-    """Return the slice's latest DiLoCo round if that is the only update in ``batch``, else None.
+def _only_update(source: Slice | BackupState, batch: Batch[Change]) -> LastUpdate | None:
+    """Return the slice's latest step or round if that is the only update in ``batch``, else None.
 
     The batch may also contain evictions, which do not change the weights.
     """
-    applied = source.applied_round
+    applied = source.last_update
     if applied is None or any(
         c is not None and c.kind is EntryKind.VECTORS_CHANGED for c in batch.changes
     ):
         return None
-    return applied if count_updates(batch.changes) == applied.update.pushes else None
+    return applied if count_updates(batch.changes) == pushes_of(applied.update) else None
 
 
-def _round_batch(
+def _replay_batch(
     local: SliceReplica,
     batch: Batch[Change],
     source: Slice | BackupState,
-    applied: AppliedRound,
+    applied: LastUpdate,
     size: int,
 ) -> OutgoingBatch:
-    """Build a batch from which the successor replays a DiLoCo round, instead of receiving weights.
+    """Build a batch from which the successor replays an update, instead of receiving its result.
 
     ``size`` is the number of elements in the slice.
     """
-    message = _to_message(local, batch, [], 0, source, None)._replace(round=applied.update)
+    message = _to_message(local, batch, [], 0, source, None)._replace(update=applied.update)
     decoded = size * len(applied.update.encoded)
     return OutgoingBatch(local, batch, message, applied.payload, decoded=decoded)
 

@@ -8,13 +8,14 @@ from typing import Annotated, NamedTuple
 from pydantic import Field, Strict
 
 from paramserver.base import ChainOwner
-from paramserver.rpc import Count, RequestMessage, message
-from paramserver.shard.messages import Magnitude, Name
+from paramserver.config import BoundedGroups, BoundedRanges, RateValue
+from paramserver.rpc import Count, RequestMessage, Seconds, message
+from paramserver.shard.messages import Magnitude, Name, PullReply, SliceRef
 
 SNAPSHOT_ROWS = -1
 """The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
 MAX_ENCODED_PUSHES = 64
-"""The maximum number of encoded pushes in a `RoundUpdate`, all of which a backup has to decode."""
+"""The maximum number of encoded pushes in a round or a step, all of which a backup has to decode."""
 
 
 class EntryKind(IntEnum):
@@ -140,6 +141,42 @@ class RoundUpdate(NamedTuple):
     checksum: Annotated[str, Field(max_length=32)]
 
 
+class EncodedSum(NamedTuple):
+    """A compressed sum of the microbatches ``[start, stop)``, as a worker pushed it.
+
+    If ``token`` is 0, the sum is in the batch's payload. Otherwise the worker has staged it at the
+    backup, where it is number ``position`` of the sums under that token.
+    """
+
+    start: Count
+    stop: Count
+    worker: Name = ""
+    incarnation: int = 0
+    token: Count = 0
+    position: Count = 0
+
+
+class StepUpdate(NamedTuple):
+    """A BSP step, from which a backup computes the new weights and optimizer state itself.
+
+    Attributes:
+        encoded: The compressed sums that make up the step's gradient, in ascending order. It is empty
+            if the payload is the summed gradient.
+        checksum: The hash of the primary's result.
+
+    See `paramserver.shard.dense.update_ops.Change` for the other fields.
+    """
+
+    scale: Annotated[float, Field(ge=0)]
+    clip: Magnitude
+    learning_rate: RateValue | None
+    groups: BoundedGroups
+    unused: BoundedRanges
+    state_scale: Magnitude | None
+    encoded: Annotated[list[EncodedSum], Field(max_length=MAX_ENCODED_PUSHES)]
+    checksum: Annotated[str, Field(max_length=32)]
+
+
 class SliceBatch(NamedTuple):
     """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
 
@@ -159,8 +196,8 @@ class SliceBatch(NamedTuple):
         vectors: The solver vectors' metadata, or None if they are unchanged.
         squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
         rows: The changes of its rows, if the table has sparse tables and the payload has weights.
-        round: If given, this DiLoCo round is the only update among the changes. The payload is then
-            the round's pushes or their sum, instead of the weights.
+        update: If given, this BSP step or DiLoCo round is the only update among the changes. The
+            payload is then its pushes or their sum, instead of the weights.
     """
 
     slice: int
@@ -175,14 +212,18 @@ class SliceBatch(NamedTuple):
     vectors: VectorsState | None
     squares: tuple[Magnitude, ...] = ()
     rows: RowsBatch | None = None
-    round: RoundUpdate | None = None
+    update: StepUpdate | RoundUpdate | None = None
 
 
 @message(193)
 class ReplicateSlicesReply:
-    """Reply to `ReplicateSlices`: the slices whose batches all downstream replicas acknowledged."""
+    """Reply to `ReplicateSlices`: the slices whose batches all downstream replicas acknowledged.
+
+    ``mismatched`` is True if the replica has replayed a step, and got another result than the primary.
+    """
 
     slices: list[int]
+    mismatched: bool = False
 
 
 @message(192)
@@ -191,6 +232,16 @@ class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
 
     table: str
     batches: list[SliceBatch]
+
+
+@message(202)
+class PullBackup(RequestMessage[PullReply]):
+    """Ask a backup for the weights of a BSP step, and wait up to ``wait`` seconds until it has them."""
+
+    table: str
+    slice: SliceRef
+    step: Count
+    wait: Seconds
 
 
 @message(201)

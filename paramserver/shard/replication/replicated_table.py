@@ -12,13 +12,15 @@ from paramserver.base import Clock, Floats, PeerId
 from paramserver.cluster import Batch, Position, ReplicaRole, TableEntry
 from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
-from paramserver.shard.memory import Recycler, copy_array
+from paramserver.shard.dense.staging import Staging
+from paramserver.shard.memory import Recycler
+from paramserver.shard.messages import SliceRef
 from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows
-from paramserver.shard.replication.rounds import Replay, RoundReader
+from paramserver.shard.replication.replay import Replay, gather_pushes, payload_size
 from paramserver.shard.replication.rows import IncomingRows
-from paramserver.shard.replication.slice_replica import Change, SliceReplica
+from paramserver.shard.replication.slice_replica import BackupState, Change, SliceReplica
 from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
-from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, AppliedRound, Slice
+from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
 
@@ -58,7 +60,12 @@ class ReplicatedTable:
         self._on_change = on_change
         self._clock = clock
         self._copies = Recycler()
-        self._rounds = RoundReader(entry.spec)
+        self.layout = ShardTable(name, entry.spec, entry.attempt)
+        """Describes the table to replays. It holds no slices."""
+        self.remote: set[PeerId] = set()
+        """The peers on other hosts. Within a host, copying a step's result is cheaper than a replay."""
+        self.mismatched: set[PeerId] = set()
+        """The successors that have failed to reproduce a step, and are sent results from then on."""
 
     def __repr__(self) -> str:
         return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"
@@ -94,6 +101,10 @@ class ReplicatedTable:
             local.commit()
             self._notify(local)
 
+    def replays_on(self, successor: PeerId | None) -> bool:
+        """Return True if ``successor`` is to be sent a BSP step's gradient instead of its result."""
+        return successor in self.remote and successor not in self.mismatched
+
     def _notify(self, local: SliceReplica) -> None:
         if local.replica.position.successor is not None:
             self._on_change(self.name, local.replica.position)
@@ -108,6 +119,11 @@ class ReplicatedTable:
                 local.replica.append(entry)
                 local.commit()
                 self._notify(local)
+
+    def replays_steps(self, slice_: Slice) -> bool:
+        """Return True if a slice's successor may be sent a step's gradient instead of its result."""
+        local = self.slices.get(slice_.index)
+        return local is not None and self.replays_on(local.replica.position.successor)
 
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
         """Return a predicate that is True once the slices' current changes are committed."""
@@ -174,12 +190,12 @@ class ReplicatedTable:
         The arrays are views of ``body``, and the rows are copies.
 
         Raises:
-            BadMessage: A slice index, a change count, a round or the body size is inconsistent.
+            BadMessage: A slice index, a change count, an update or the body size is inconsistent.
         """
         result: list[list[Floats]] = []
-        start, rounds = 0, [batch.slice for batch in batches if batch.round is not None]
-        if len(set(rounds)) < len(rounds):
-            raise BadMessage(f"a message has two rounds for one slice of table {self.name!r}")
+        start, updated = 0, [batch.slice for batch in batches if batch.update is not None]
+        if len(set(updated)) < len(updated):
+            raise BadMessage(f"a message has two updates for one slice of table {self.name!r}")
         for batch in batches:
             if not 0 <= batch.slice < len(self._bounds) - 1:
                 raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
@@ -193,8 +209,8 @@ class ReplicatedTable:
             arrays = batch.arrays + (
                 sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
             )
-            if batch.round is not None:
-                size, arrays = self._rounds.payload_size(batch, batch.round), 1
+            if batch.update is not None:
+                size, arrays = payload_size(self.layout, batch, batch.update), 1
             result.append([body[start + i * size :][:size] for i in range(arrays)])
             start += size * arrays
             if (batch.rows is not None) != bool(self._widths and batch.arrays):
@@ -207,21 +223,38 @@ class ReplicatedTable:
         blocks = iter(self._read_pieces([*chain(*pieces)], body[start:].data.cast("B")))
         return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
 
-    def plan_replays(self, batches: Sequence[SliceBatch], body: Floats) -> list[Replay]:
-        """Return a `Replay` for each DiLoCo round in a message that is its slice's next update.
+    def plan_replays(
+        self, batches: Sequence[SliceBatch], body: Floats, staging: Staging | None
+    ) -> list[Replay]:
+        """Return a `Replay` for each step or round in a message that is its slice's next update.
 
         Raises:
             BadMessage: See `split_body`.
+            OutOfMemory: The results could not be allocated.
         """
         replays: list[Replay] = []
         for batch, (arrays, _) in zip(batches, self.split_body(batches, body), strict=True):
             local = self.slices.get(batch.slice)
-            if batch.round is None or local is None or not local.backup.arrays:
+            if batch.update is None or local is None or local.backup.n + 1 != batch.n:
                 continue
-            if local.backup.n + 1 == batch.n:
-                old = local.backup.arrays
-                replays.append(self._rounds.replay(batch.slice, batch.round, arrays[0], old))
+            old, source = local.backup.arrays, gather_pushes(self.layout, batch, arrays[0], staging)
+            if old and source is not None:
+                new = [self._copies.empty(array.size) for array in old]
+                replays.append(Replay(self.layout, batch.slice, batch.n - 1, source, old, new))
         return replays
+
+    def backup_at(self, ref: SliceRef) -> BackupState:
+        """Return the state of a backup from which a worker may read the weights of a BSP step.
+
+        Raises:
+            Moved: This peer is not a backup of the slice in that version of its chain, or a handoff is
+                about to replace its state.
+        """
+        local = self._local(ref.slice)
+        position = local.replica.position
+        if position[:2] != (ref.chain_version, ReplicaRole.BACKUP) or position.handoff:
+            raise Moved(f"this peer serves no backup of {self.name}/{ref.slice}", chain_version=-1)
+        return local.backup
 
     def _read_pieces(self, pieces: Sequence[RowPiece], body: memoryview) -> list[RowBlock]:
         if any(piece.store >= len(self._widths) for piece in pieces):
@@ -318,7 +351,7 @@ class ReplicatedTable:
         blocks: Sequence[RowBlock] = (),
         *,
         shared: bool = False,
-        replayed: Sequence[Floats] | None = None,
+        replayed: Replay | None = None,
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
 
@@ -336,7 +369,7 @@ class ReplicatedTable:
             arrays: Its payload, from `split_body`.
             blocks: The rows in its message, from `split_body`.
             shared: True if the arrays' memory outlives the request, so they need not be copied.
-            replayed: If the batch has a round, the result of its `Replay`.
+            replayed: If the batch has an update, its `Replay`, which has run and matched.
 
         Returns:
             A predicate that is True once all downstream replicas have the batch. It raises `Moved`
@@ -344,7 +377,7 @@ class ReplicatedTable:
 
         Raises:
             Moved, NotReady, Rejected: See `Replica.receive`.
-            Rejected: The batch has a round that is new, and was not ``replayed``.
+            Rejected: The batch has an update that is new, and was not ``replayed``.
             OutOfMemory: The arrays could not be copied; nothing was changed.
         """
         local = self._local(batch.slice)
@@ -353,13 +386,14 @@ class ReplicatedTable:
         if batch.vectors is not None and batch.prev_index is not None and is_new:
             local.backup.vectors.check(batch.vectors)
         applied = None
-        if batch.round is not None and is_new:
+        if batch.update is not None and is_new:
             if replayed is None:
-                raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its round")
-            if local.replica.position.successor is not None:
-                applied = AppliedRound(batch.round, [copy_array(arrays[0])])
-            batch, arrays, shared = batch._replace(arrays=len(replayed)), replayed, False
-        is_owned = shared or batch.round is not None
+                raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its update")
+            successor, source = local.replica.position.successor, replayed.source
+            if successor is not None and (self.replays_on(successor) or not batch.step):
+                applied = LastUpdate(source.update, [*map(self._copies.copy, source.payload)])
+            batch, arrays, shared = batch._replace(arrays=len(replayed.new)), replayed.new, False
+        is_owned = shared or batch.update is not None
         replica, owned = local.replica, arrays if is_owned else [*map(self._copies.copy, arrays)]
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
@@ -372,7 +406,7 @@ class ReplicatedTable:
         if new is not None:
             local.backup.apply(batch, new, owned, self._states, shared=shared)
             if applied is not None:
-                local.backup.applied_round = applied
+                local.backup.last_update = applied
             if apply_rows is not None:
                 local.backup.rows = apply_rows()
                 local.count_rows()

@@ -18,7 +18,6 @@ from paramserver.base import (
     POLL_INTERVAL,
     ChainOwner,
     Clock,
-    Floats,
     PeerId,
 )
 from paramserver.cluster import (
@@ -51,6 +50,7 @@ from paramserver.rpc import (
     handles,
 )
 from paramserver.shard.applier import Applier
+from paramserver.shard.messages import PullReply, SliceVersion
 from paramserver.shard.replication.batching import (
     BuildBatchesWork,
     OutgoingBatch,
@@ -61,6 +61,7 @@ from paramserver.shard.replication.messages import (
     SNAPSHOT_ROWS,
     CountSlices,
     CountSlicesReply,
+    PullBackup,
     ReplicateSlices,
     ReplicateSlicesReply,
     ReportCaughtUp,
@@ -70,6 +71,7 @@ from paramserver.shard.replication.messages import (
     StageRows,
     StageRowsReply,
 )
+from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.rows import OutgoingRows, Piece
 from paramserver.shard.replication.slice_replica import Change
@@ -83,6 +85,11 @@ CATCH_UP_POLL_INTERVAL = 0.2
 
 Each move of a slice waits for such a check, so this also limits how fast the leader rebalances.
 """
+STEP_LANES = 3
+"""The number of messages with BSP steps that may be in flight to a successor on another host.
+
+With only one, the link would be idle while the successor replays a step.
+"""
 
 
 class ReplicationStream(NamedTuple):
@@ -95,12 +102,15 @@ class ReplicationStream(NamedTuple):
             deeper replicas, so streams cannot deadlock.
         snapshots: True for the stream that sends snapshots to a joining replica. It pauses after each
             message for as long as the message took, which leaves half of the time to updates.
+        lane: Distinguishes streams that are otherwise equal; see `STEP_LANES`. Any of them may send any
+            slice, because a slice has at most one batch in flight.
     """
 
     table: str
     successor: PeerId
     depth: int
     snapshots: bool
+    lane: int = 0
 
 
 @dataclass(slots=True)
@@ -109,14 +119,15 @@ class ReplicationCounters:
 
     Attributes:
         sent_bytes: The payload bytes of the messages that this peer's successors have answered.
-        replayed_rounds: The DiLoCo rounds that this peer has replayed as a backup, counted per slice.
-        mismatched_rounds: The replayed rounds whose result differed from the primary's, and was
+        replayed_updates: The BSP steps and DiLoCo rounds that this peer has replayed as a backup,
+            counted per slice.
+        mismatched_updates: The replayed updates whose result differed from the primary's, and was
             discarded.
     """
 
     sent_bytes: int = 0
-    replayed_rounds: int = 0
-    mismatched_rounds: int = 0
+    replayed_updates: int = 0
+    mismatched_updates: int = 0
 
 
 class Replicator:
@@ -173,12 +184,16 @@ class Replicator:
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
         """Adopt this peer's chain positions from a new map. Call `Shard.apply_map` first."""
+        own = {member.host for member in cluster_map.members if member.id == self._me}
+        remote = {member.id for member in cluster_map.members if member.host not in own}
         for name, entry in cluster_map.tables.items():
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
                 replicated = self._tables[name] = ReplicatedTable(
                     name, entry, self._on_change, self._clock, self._store.memory
                 )
+            replicated.remote = remote if entry.spec.has_dense_steps else set()
+            replicated.mismatched &= remote
             table = self._store.tables.get(name)
             if table is not None:
                 table.replication = replicated
@@ -195,6 +210,10 @@ class Replicator:
             for snapshots in (False, True) if position.successor_joining else (False,):
                 stream = ReplicationStream(table, position.successor, position.depth, snapshots)
                 self._sender.wake(stream)
+            replicated = self._tables.get(table)
+            if replicated is not None and replicated.replays_on(position.successor):
+                for lane in range(1, min(STEP_LANES, len(replicated.slices) // 2)):
+                    self._sender.wake(stream._replace(snapshots=False, lane=lane))
 
     async def run(self) -> None:
         """Replicate changes and report to the leader, until cancelled."""
@@ -242,6 +261,7 @@ class Replicator:
         ]
         if not due:
             return []
+        due.sort(key=lambda local: replicated.layout.spec.transfer_rank(local.index))
         batches = build_backup_batches([r for r in due if r.primary is None], self._clock())
         primaries = [local for local in due if local.primary is not None]
         table = self._store.tables.get(replicated.name)
@@ -291,6 +311,8 @@ class Replicator:
             )
             if reply is not None:
                 acked.update(reply.slices)
+                if reply.mismatched:
+                    replicated.mismatched.add(stream.successor)
                 self.counters.sent_bytes += sum([buffer.nbytes for buffer in body])
         finally:
             for outgoing in batches:
@@ -411,9 +433,9 @@ class Replicator:
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
         newest = max([batch.chain_version for batch in request.message.batches], default=0)
-        takes_time = _has_snapshot(request.message) or _has_round(request.message)
+        takes_time = _has_snapshot(request.message) or _has_update(request.message)
         if self._view.map.revision >= newest and not takes_time:
-            return self._store_batches(request, {})
+            return self._store_batches(request, {}, mismatched=False)
         return self._receive_when_ready(request, newest)
 
     async def _receive_when_ready(
@@ -423,30 +445,59 @@ class Replicator:
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         if _has_snapshot(request.message):
             await self._warm_up(request.message.table, wait)
-        replayed = await self._replay(request) if _has_round(request.message) else {}
-        return await await_response(self._store_batches(request, replayed))
+        replays = await self._replay(request) if _has_update(request.message) else []
+        replayed = {replay.index: replay for replay, matches in replays if matches}
+        mismatched = len(replayed) < len(replays)
+        return await await_response(self._store_batches(request, replayed, mismatched=mismatched))
 
-    async def _replay(self, request: Request[ReplicateSlices]) -> dict[int, list[Floats] | None]:
-        """Recompute the DiLoCo rounds in a replication message, and return the results by slice.
+    async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[Replay, bool]]:
+        """Recompute the steps and rounds in a replication message, without changing any replica.
 
-        The computation runs in an executor and changes no replica. A result is None if it differs from
-        the primary's result.
+        Returns:
+            Each replay, and whether its result is the same as the primary's.
         """
         message, body = request.message, np.frombuffer(request.body, np.float32)
-        replays = self._replicated(request).plan_replays(message.batches, body)
-        results = await asyncio.get_running_loop().run_in_executor(
-            None, lambda: {replay.index: replay.run() for replay in replays}
+        replicated, staging = self._replicated(request), self._store.staging.get(message.table)
+        replays = replicated.plan_replays(message.batches, body, staging)
+        matches = await self._applier.run_replay(
+            replicated.layout, lambda *runners: [replay.run(*runners) for replay in replays]
         )
-        mismatched = sum([result is None for result in results.values()])
-        if mismatched and not self.counters.mismatched_rounds:
+        # A backup that was promoted meanwhile may have updated the state that its replay was reading.
+        results = [
+            (replay, is_same)
+            for replay, is_same in zip(replays, matches, strict=True)
+            if (local := replicated.slices.get(replay.index)) and local.backup.n == replay.n
+            if local.primary is None
+        ]
+        mismatched = sum([not is_same for _, is_same in results])
+        if mismatched and not self.counters.mismatched_updates:
             log.warning(
-                "a round of table %r gave another result here than on its primary: such rounds "
+                "an update of table %r gave another result here than on its primary: such updates "
                 "are replicated in full, which takes more bandwidth",
                 message.table,
             )
-        self.counters.replayed_rounds += len(results)
-        self.counters.mismatched_rounds += mismatched
+        self.counters.replayed_updates += len(results)
+        self.counters.mismatched_updates += mismatched
         return results
+
+    @handles(PullBackup)
+    async def _pull_backup(self, request: Request[PullBackup]) -> Response:
+        """Serve a step's weights to a worker on this host, which spares their trip from the primary.
+
+        This needs no read lease, because a backup holds only weights that a primary has produced, and a
+        step's weights are the same on every replica.
+        """
+        message, replicated = request.message, self._replicated(request)
+        await self._applier.published.until(
+            lambda: replicated.backup_at(message.slice).step >= message.step,
+            min(message.wait, LONG_POLL_FRACTION * self._timeout),
+        )
+        backup = replicated.backup_at(message.slice)
+        if not backup.arrays or backup.step != message.step:
+            return Response(PullReply(False, []))
+        backup.shared = True
+        version = SliceVersion(message.slice.chain_version, backup.n, backup.step)
+        return Response(PullReply(True, [version]), [backup.arrays[0].data.cast("B")])
 
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:
@@ -455,7 +506,9 @@ class Replicator:
         self._replicated(request).stage(request.message, request.body)
         return Response(StageRowsReply())
 
-    def _replicated(self, request: Request[ReplicateSlices | StageRows]) -> ReplicatedTable:
+    def _replicated(
+        self, request: Request[ReplicateSlices | StageRows | PullBackup]
+    ) -> ReplicatedTable:
         message = request.message
         replicated = self._tables.get(message.table)
         if replicated is None:
@@ -468,7 +521,7 @@ class Replicator:
         return replicated
 
     def _store_batches(
-        self, request: Request[ReplicateSlices], replayed: Mapping[int, list[Floats] | None]
+        self, request: Request[ReplicateSlices], replayed: Mapping[int, Replay], *, mismatched: bool
     ) -> HandlerResult:
         """Store a message's batches, and reply once the downstream replicas have them."""
         message, replicated = request.message, self._replicated(request)
@@ -488,6 +541,8 @@ class Replicator:
                 raise  # if this persists, the leader removes this replica from the chain
             except (Rejected, NotReady) as error:
                 log.debug("rejected a batch: %s", error)
+        if replicated.remote:
+            self._applier.published.notify()  # for `PullBackup`
         acked: list[int] = []
 
         def collect_acks() -> bool:
@@ -504,9 +559,11 @@ class Replicator:
         async def reply_later() -> Response:
             published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
             await request.wait_until(collect_acks, published, wait, lambda: replicated.transferred)
-            return Response(ReplicateSlicesReply(acked))
+            return Response(ReplicateSlicesReply(acked, mismatched))
 
-        return Response(ReplicateSlicesReply(acked)) if collect_acks() else reply_later()
+        return (
+            Response(ReplicateSlicesReply(acked, mismatched)) if collect_acks() else reply_later()
+        )
 
 
 async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
@@ -519,8 +576,8 @@ async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
                     yield RowPiece(SNAPSHOT_ROWS, store, len(block.keys)), block
 
 
-def _has_round(message: ReplicateSlices) -> bool:
-    return any(batch.round is not None for batch in message.batches)
+def _has_update(message: ReplicateSlices) -> bool:
+    return any(batch.update is not None for batch in message.batches)
 
 
 def _has_snapshot(message: ReplicateSlices) -> bool:

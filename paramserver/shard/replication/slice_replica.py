@@ -10,7 +10,7 @@ from paramserver.shard.dedup import DedupLog
 from paramserver.shard.replication.messages import DedupEntry, EntryKind, SliceBatch
 from paramserver.shard.replication.rows import IncomingRows
 from paramserver.shard.rows.partition import RowPartition
-from paramserver.shard.slice import RETAINED_STEPS, AppliedRound, Slice
+from paramserver.shard.slice import RETAINED_STEPS, LastUpdate, Slice
 from paramserver.shard.vectors.store import Vectors
 
 Change = DedupEntry | None
@@ -35,8 +35,8 @@ class BackupState:
         dedup: The pushes that the slice has applied.
         vectors: The slice's solver vectors.
         rows: The slice's rows, once it has any state. Unlike the arrays, they are updated in place.
-        applied_round: The DiLoCo round that produced ``arrays``. It is kept until the successor has
-            it.
+        last_update: The step or round that produced ``arrays``, if the successor is to replay it. It
+            is kept until the successor has it.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class BackupState:
         self.dedup = DedupLog()
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
-        self.applied_round: AppliedRound | None = None
+        self.last_update: LastUpdate | None = None
 
     def __repr__(self) -> str:
         return f"<BackupState n={self.n} step={self.step}, {len(self.arrays)} arrays>"
@@ -80,7 +80,7 @@ class BackupState:
             kept = own[skipped:][: max(RETAINED_STEPS - len(previous), 0)]
             self.previous, self.shared = previous + kept, shared or (self.shared and bool(kept))
             self.arrays, self.n, self.step = tuple(arrays), batch.n, batch.step
-            self.squares, self.applied_round = batch.squares, None
+            self.squares, self.last_update = batch.squares, None
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):
@@ -147,14 +147,14 @@ class SliceReplica:
             slice_.commit(slice_.current)
         self.trim()
 
-    def discard_round(self) -> None:
-        """Forget the latest DiLoCo round, so that a successor that lacks it is sent the weights."""
-        (self.primary or self.backup).applied_round = None
+    def discard_update(self) -> None:
+        """Forget the latest step or round, so that a successor that lacks it is sent the weights."""
+        (self.primary or self.backup).last_update = None
 
     def trim(self) -> None:
-        """Free the DiLoCo round and the row logs once no reader or successor can need them."""
+        """Free the latest update and the row logs once no reader or successor can need them."""
         if not self.replica.backlog:
-            self.discard_round()
+            self.discard_update()
         if self.primary is not None:
             self.primary.trim_rows(self.replica.backlog)
         elif self.backup.rows is not None:

@@ -22,7 +22,7 @@ from paramserver.shard.replication.messages import (
     RoundUpdate,
 )
 from paramserver.shard.rounds.outer_step import add_push, has_rounds
-from paramserver.shard.slice import AppliedRound, Round, Slice
+from paramserver.shard.slice import LastUpdate, Round, Slice
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.errors import NotFinite
 
@@ -195,7 +195,7 @@ class RoundWork(Work):
             slice_.publish(weights, bounded=job.bounded)
             if _has_backups(table) and (round_.encoded or state):  # else the weights are no larger
                 examples = [count for count, _ in round_.encoded]
-                slice_.applied_round = AppliedRound(
+                slice_.last_update = LastUpdate(
                     RoundUpdate(merge.step, len(pushes), examples, merge.checksum),
                     [payload for _, payload in round_.encoded] or [round_.total],
                 )

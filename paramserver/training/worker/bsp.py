@@ -26,19 +26,21 @@ is still at step 7 and raises `StepNotOpen`. The worker pulls the weights of ste
 retained, computes the same gradient again, and pushes it. B applies it, and C acknowledges it as a
 duplicate. Both slices are now at step 8, with the weights that they would have had without the crash.
 
+Between hosts, the transfers overlap with the computation; see `paramserver.training.worker.overlap`.
 See also `docs/concepts/scaling.md`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from paramserver.base import MIN_RETRY_DELAY, Floats, Span, aligned, precise_clock
+from paramserver.base import MIN_RETRY_DELAY, Floats, Span, aligned, cancel_and_wait, precise_clock
 from paramserver.client import PartialSum
 from paramserver.config import (
     MAX_UNUSED_RANGES,
@@ -63,6 +65,8 @@ from paramserver.scheduler.messages import (
 from paramserver.shard import Encoded
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.compute_thread import Examples
+from paramserver.training.worker.overlap import Overlap
+from paramserver.training.worker.remote_push import Overlapped
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
 from paramserver.training.worker.trainer import Trainer
@@ -85,6 +89,16 @@ class _NotFinite(Exception):
     """Raised to stop training after a non-finite result, which is in the pending report."""
 
 
+class _Ahead(NamedTuple):
+    """A microbatch that started before its weights had all arrived, and the array for its gradient."""
+
+    window: Window
+    info: MicrobatchInfo
+    overlap: Overlap
+    out: Floats
+    result: asyncio.Task[tuple[StepResult, Rows]]
+
+
 class BspTrainer(Trainer):
     """Trains the steps of a `StepPlan`.
 
@@ -104,6 +118,9 @@ class BspTrainer(Trainer):
         self._to_compute = 0
         self._free_buffers: list[Floats] = []
         self._buffers_in_flight = False
+        self._ahead: _Ahead | None = None
+        self._overlapped: Overlapped | None = None  # of the push that is being prepared
+        self._partly_pulled = -1  # the step of which the back buffer has some slices
         self._waiting: asyncio.Timeout | None = None
         self._pushing = self._leaving = False
         self.error: str | None = None
@@ -131,6 +148,7 @@ class BspTrainer(Trainer):
             ParamserverError: A request to a shard failed.
         """
         self._plan, self._step = plan, self._floor(plan)
+        self._partly_pulled = -1
         reporting, completed = group.create_task(self._report_periodically()), False
         try:
             while (assigned := self._next_window()) is not None:
@@ -150,6 +168,7 @@ class BspTrainer(Trainer):
         finally:
             reporting.cancel()
             self.thread.drop_ahead()
+            self._drop_ahead()
             # Without a revision, the scheduler sends the plan again.
             self._record_progress(self._plan.revision if completed else None)
 
@@ -254,10 +273,21 @@ class BspTrainer(Trainer):
 
     async def _train_step(self, assigned: AssignedWindow) -> None:
         """Pull the weights of the current step if they are missing, or else compute and push."""
-        step, (window, ranges), started = self._step, assigned, self._now()
+        step = self._step
         if self.prefetcher.iteration != step:
+            self._drop_ahead()
             await self._pull(step)
             return
+        self._overlapped = Overlapped() if self.table.crosses_hosts else None
+        try:
+            await self._compute_and_push(step, assigned)
+        finally:
+            overlapped, self._overlapped = self._overlapped, None
+            for staging in overlapped.staged.values() if overlapped else ():
+                await cancel_and_wait(staging)
+
+    async def _compute_and_push(self, step: int, assigned: AssignedWindow) -> None:
+        (window, ranges), started = assigned, self._now()
         if self._sums_step != step:
             await self._recycle_sums()
             self._sums_step, self._groups = step, None
@@ -265,27 +295,47 @@ class BspTrainer(Trainer):
         missing = [subtree for subtree in needed if subtree not in self._sums]
         self._to_compute = sum(map(len, missing))
         for subtree in missing:
-            self._sums[subtree] = await self._encoded(await self._sum(window, step, subtree))
+            total = await self._sum(window, step, subtree, needed, ())
+            self._sums[subtree] = await self._encoded(total)
         if self._ranges(step) != ranges:
             return
-        if self.spec.table.rows and not self._leaving:
-            self._plan_ahead(step + 1)
         await self._push(window, step, [self._sums[subtree] for subtree in needed])
         self._meter.record_step(self._now() - started, self._now())
         if self._ranges(step) in (ranges, ()):
             self._step = step + 1
 
-    def _plan_ahead(self, step: int) -> None:
-        """Start to read the row ids of this worker's first microbatch of ``step``.
+    def _info(self, window: Window, step: int, index: int) -> MicrobatchInfo:
+        examples, assigned = len(window.minibatch(step)), tuple(self._ranges(step))
+        return MicrobatchInfo(step, index, window.microbatches, examples, False, assigned)
 
-        The compute thread does this while it would otherwise wait for the push of the previous step.
+    def _start_ahead(self, step: int, weights: Floats | None) -> None:
+        """Start this worker's first microbatch of ``step`` during the push of the previous step.
+
+        With sparse tables, the compute thread reads the microbatch's row ids. If the transfers can
+        overlap with the computation, it computes the microbatch as the push fills ``weights``.
         """
-        for window, ranges in self._plan.windows:
-            if ranges and window.step <= step < window.end:
-                index, examples = ranges[0][0], len(window.minibatch(step))
-                info = MicrobatchInfo(step, index, window.microbatches, examples, False, (*ranges,))
-                span = window.microbatch(step, index)
-                self.thread.plan_ahead(Examples("train", window.epoch, span, step, info))
+        self._drop_ahead()
+        window, ranges = next(one for one in self._plan.windows if one[0].step <= step < one[0].end)
+        index = ranges[0][0]
+        info, span = self._info(window, step, index), window.microbatch(step, index)
+        if self.spec.table.rows:
+            self.thread.plan_ahead(Examples("train", window.epoch, span, step, info))
+        elif self._overlapped is not None and self.thread.overlaps:
+            overlap, out = Overlap(self.table, has_weights=False), self._acquire()
+            overlapping = info._replace(transfers=overlap)
+            train = self.thread.train(weights, window.epoch, span, [], step, out, None, overlapping)
+            self._ahead = _Ahead(window, info, overlap, out, asyncio.create_task(train))
+            self._overlapped.on_weights = overlap.on_weights
+
+    def _drop_ahead(self) -> None:
+        """Abandon the microbatch that was started ahead. It ends before any later computation."""
+        if self._ahead is not None:
+            (_, _, overlap, out, result), self._ahead = self._ahead, None
+            overlap.on_weights(None)
+            if not result.cancel() and not result.cancelled():
+                result.exception()
+            self._free_buffers.append(out)
+            self.prefetcher.upload_again()
 
     async def _encoded(self, total: PartialSum) -> PartialSum:
         """Return a gradient sum with its compressed form attached, if the table uses compression.
@@ -308,9 +358,15 @@ class BspTrainer(Trainer):
 
     async def _pull(self, step: int) -> None:
         """Pull the weights of a step, or learn that the step is already committed."""
-        buffer, started = self.prefetcher.back_buffer(), self._now()
+        is_partial, self._partly_pulled = self._partly_pulled == step, -1
+        buffer, started = self.prefetcher.back_buffer(clear=not is_partial), self._now()
         pull = self.table.pull_into(
-            buffer, step=step, timeout=self.spec.timeout, uncommitted=True, approximate=True
+            buffer,
+            step=step,
+            timeout=self.spec.timeout,
+            uncommitted=True,
+            approximate=True,
+            slices=np.flatnonzero(buffer.steps != step).tolist() if is_partial else None,
         )
         try:
             if not await self._unless_interrupted(pull):
@@ -322,19 +378,31 @@ class BspTrainer(Trainer):
         finally:
             network = min(self._meter.transfer, seconds := self._now() - started)
             self.reporter.pending.record_time(network=network, waiting=seconds - network)
-        self._committed = max(self._committed, buffer.committed)
+        if not is_partial:  # or the pull says nothing about the other slices
+            self._committed = max(self._committed, buffer.committed)
         if buffer.is_at_step(step):
             self.prefetcher.swap(step)
         elif self._floor(self._plan) <= step:  # the shards moved on; the next reply will say so
             await asyncio.sleep(MIN_RETRY_DELAY)
 
-    async def _sum(self, window: Window, step: int, subtree: Span) -> PartialSum:
+    async def _sum(
+        self,
+        window: Window,
+        step: int,
+        subtree: Span,
+        pushed: list[Span],
+        lefts: tuple[Floats, ...],
+    ) -> PartialSum:
         """Compute the microbatches of a subtree, and add them in the order of the reduction tree.
 
         The fixed order makes the sum independent of how the microbatches are divided among the workers.
+        ``pushed`` lists all subtrees of the step's push. If ``subtree`` ends one of them, ``lefts`` are
+        the sums that its own sum is going to be added to, in that order.
         """
         if len(subtree) > 1:
-            left, right = [await self._sum(window, step, child) for child in children(subtree)]
+            first, second = children(subtree)
+            left = await self._sum(window, step, first, pushed, ())
+            right = await self._sum(window, step, second, pushed, (left.values, *lefts))
             started = self._now()
             if left.values.size > MAX_INLINE_ADD:
                 finite = await self.thread.run(_add, left.values, right.values)
@@ -351,9 +419,22 @@ class BspTrainer(Trainer):
         if not self._ranges(step):  # other workers have taken over
             await self._release_buffers()
             raise _Interrupted
-        out, index = self._acquire(), subtree.start
+        index, overlapped = subtree.start, self._overlapped
         self._to_compute -= 1
-        result, rows, seconds = await self._compute_microbatch(window, step, index, out)
+        ahead = self._adopt_ahead(window, self._info(window, step, index))
+        out, overlap = (ahead.out, ahead.overlap) if ahead else (self._acquire(), None)
+        async with contextlib.AsyncExitStack() as stack:
+            if overlapped is not None and self.thread.overlaps and not self._to_compute:
+                overlap = overlap or Overlap(self.table, has_weights=True)
+                summands = [
+                    [self._sums[s].values] if s in self._sums else [out, *lefts] for s in pushed
+                ]
+                await stack.enter_async_context(overlap.staging(step, summands, overlapped.staged))
+            result, rows, seconds = await (
+                self._finish_ahead(ahead)
+                if ahead is not None
+                else self._compute_microbatch(window, step, index, out, overlap)
+            )
         computed = self._now()
         result = await self.thread.verified(result, out)
         self.reporter.pending.record_time(compute=seconds + self._now() - computed)
@@ -375,15 +456,45 @@ class BspTrainer(Trainer):
         self.reporter.pending.microbatches.append(done)
         return PartialSum(subtree, result.examples, out, result.weight, unused, rows)
 
+    def _adopt_ahead(self, window: Window, info: MicrobatchInfo) -> _Ahead | None:
+        """Take over the microbatch that was started ahead if it is the one to compute, or drop it."""
+        if (ahead := self._ahead) is None:
+            return None
+        if (ahead.window, ahead.info) != (window, info) or ahead.overlap.abandoned:
+            self._drop_ahead()
+            return None
+        self._ahead = None
+        self.prefetcher.weights()  # the device has them
+        return ahead
+
+    async def _finish_ahead(self, ahead: _Ahead) -> tuple[StepResult, Rows, float]:
+        """Wait for a microbatch that was started ahead, and return what `_compute_microbatch` does."""
+        window, info, adopted = ahead.window, ahead.info, self._now()
+        examples = len(window.microbatch(info.step, info.microbatch))
+        self._meter.start_microbatch(examples, self._to_compute, adopted - ahead.overlap.computed)
+        result, rows = await ahead.result
+        self._meter.end_microbatch(self._now(), typical=self._is_typical(window, info))
+        return result, rows, self._now() - adopted
+
+    def _is_typical(self, window: Window, info: MicrobatchInfo) -> bool:
+        return info.examples == min(window.stride, self.spec.examples)
+
     async def _compute_microbatch(
-        self, window: Window, step: int, index: int, out: Floats, *, discarded: bool = False
+        self,
+        window: Window,
+        step: int,
+        index: int,
+        out: Floats,
+        overlap: Overlap | None = None,
+        *,
+        discarded: bool = False,
     ) -> tuple[StepResult, Rows, float]:
         """Compute a microbatch into ``out``; return its result, its rows and the seconds it took."""
-        span, examples = window.microbatch(step, index), len(window.minibatch(step))
-        assigned = () if discarded else tuple(self._ranges(step))
-        info = MicrobatchInfo(step, index, window.microbatches, examples, discarded, assigned)
+        span, info = window.microbatch(step, index), self._info(window, step, index)
+        info = info._replace(discarded=True, assigned=()) if discarded else info
+        info = info._replace(transfers=overlap) if overlap is not None else info
         # The last step of an epoch has fewer local steps rather than smaller ones.
-        batches = span.split(-(-examples * self.spec.local_steps // window.stride))
+        batches = span.split(-(-info.examples * self.spec.local_steps // window.stride))
         started, call = self._now(), None
         self._meter.start_microbatch(len(span), self._to_compute, started)
         try:
@@ -400,7 +511,7 @@ class BspTrainer(Trainer):
             raise
         if pulled and not discarded:
             self.reporter.pending.record_time(network=pulled)
-        typical = examples == min(window.stride, self.spec.examples)
+        typical = self._is_typical(window, info)
         return result, rows, self._meter.end_microbatch(self._now(), typical=typical) - pulled
 
     async def _push(self, window: Window, step: int, sums: list[PartialSum]) -> None:
@@ -413,8 +524,11 @@ class BspTrainer(Trainer):
         early = bool(self._ranges(step + 1)) and not self._leaving
         if early:
             self._last_early = max(self._last_early, step)
-        pulls = self.spec.uses_solver or self.spec.table.compression is not None
+        is_compressed, overlapped = self.spec.table.compression is not None, self._overlapped
+        pulls = self.spec.uses_solver or (is_compressed and overlapped is None)
         into = None if pulls else self.prefetcher.back_buffer()
+        if early:
+            self._start_ahead(step + 1, into.weights if into is not None else None)
         push = self.table.push_sums(
             sums,
             step=step,
@@ -423,12 +537,14 @@ class BspTrainer(Trainer):
             early=early,
             learning_rate=self.spec.shard_rate(window.learning_rate),
             groups=self._groups or (),
+            overlapped=overlapped,
         )
         started = self._now()
         tainted, self._buffers_in_flight, self._pushing = self._buffers_in_flight, True, True
         try:
             outcome = await self._unless_interrupted(push)
         except BaseException as error:
+            self._drop_ahead()
             self.reporter.pending.count_pushes(refused=isinstance(error, NonFinite))
             self.reporter.pending.record_time(waiting=self._now() - started)
             raise
@@ -438,11 +554,16 @@ class BspTrainer(Trainer):
         self._committed = max(self._committed, outcome.committed)
         pending, now = self.reporter.pending, self._now()
         pending.count_pushes(duplicate=outcome.duplicate)
-        network = max(now - started - outcome.held, 0.0)
-        pending.record_time(network=network, waiting=now - started - network)
+        compute = min(self._ahead.overlap.computed, now - started) if self._ahead else 0.0
+        network = max(now - started - compute - outcome.held, 0.0)
+        waiting = max(now - started - compute - network, 0.0)
+        pending.record_time(compute=compute, network=network, waiting=waiting)
         self._meter.record_transfer(network / (len(sums) + (into is not None)), now)
         if into is not None and into.is_at_step(step + 1):
             self.prefetcher.swap(step + 1)
+        elif into is not None:
+            self._partly_pulled = step + 1 if is_compressed else -1
+            self._drop_ahead()
 
     # Buffers
 
@@ -465,6 +586,7 @@ class BspTrainer(Trainer):
         self._buffers_in_flight = False
         self.prefetcher.upload_again()
         self.thread.drop_ahead()
+        self._drop_ahead()
         # This counts as an empty microbatch. Otherwise the scheduler would think that a worker whose
         # device hangs here is only waiting for the others.
         self._meter.start_microbatch(0, 0, self._now())

@@ -23,6 +23,7 @@ from paramserver.training.task import (
     LocalCompute,
     LocalSteps,
     MicrobatchInfo,
+    OverlapCompute,
     SparseCompute,
     StepResult,
 )
@@ -81,6 +82,13 @@ class ComputeThread:
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
         self._checks_finite = isinstance(compute, CheckedCompute) and compute.checks_finite
+        self.overlaps = (
+            isinstance(compute, OverlapCompute)
+            and compute.overlaps_transfers
+            and spec.mode == "gradient"
+            and spec.table.compression is None  # a codec needs the whole gradient
+        )
+        """True if microbatches may be given `MicrobatchInfo.transfers`."""
         self._has_reader = False
         self._ahead: tuple[Examples, asyncio.Future[RowCall]] | None = None
 

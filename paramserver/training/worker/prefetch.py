@@ -71,9 +71,10 @@ class WeightPrefetcher:
 
     # BSP
 
-    def back_buffer(self) -> PulledTable:
-        """Clear and return the back buffer, for the caller to fill and then `swap`."""
-        self._back.steps.fill(NO_WEIGHTS)
+    def back_buffer(self, *, clear: bool = True) -> PulledTable:
+        """Return the back buffer, by default without weights, for the caller to fill and `swap`."""
+        if clear:
+            self._back.steps.fill(NO_WEIGHTS)
         return self._back
 
     async def pull_committed(self, step: int) -> bool:

@@ -271,7 +271,7 @@ class WorkerRole:
             while not self._leaving and not is_moved():
                 me = past.next_identity(peer.me)
                 reporter = self._reporter(me, peer, spec, fingerprint)
-                table = WorkerTable(run_router(peer, spec), me)
+                table = WorkerTable(run_router(peer, spec), me, peer.address.rpartition(":")[0])
                 try:
                     status = await self._train(
                         RunWorker(spec, reporter, table, compute, self._thread, blobs)

@@ -3,32 +3,87 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
-from paramserver.base import Floats
+from paramserver.base import Floats, PeerId
 from paramserver.client import (
     GroupCall,
     PartialSum,
     PulledTable,
+    Router,
     StepOutcome,
     StepPush,
     TableClient,
 )
+from paramserver.cluster import Member
 from paramserver.config import Groups
-from paramserver.errors import BadMessage, ShadowLost
+from paramserver.errors import BadMessage, ParamserverError, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, Encoded, ErrorFeedback, SliceCodec, fits_event_loop
-from paramserver.shard.messages import Pull, PullReply
+from paramserver.shard.messages import Pull, PullReply, StageSums
+from paramserver.training.worker.remote_push import Overlapped, RemotePush
 from paramserver_kernels.codec import REFERENCE, CodecRunner
+
+log = logging.getLogger(__name__)
 
 
 class WorkerTable(TableClient):
-    """The handle through which one incarnation of a worker pulls and pushes."""
+    """The handle through which one incarnation of a worker pulls and pushes.
 
-    _shadows: ShadowClient | None = None
-    _feedback: ErrorFeedback | None = None
+    ``host`` is the host part of the worker's address. Without it, all shards count as local.
+    """
+
+    def __init__(self, router: Router, me: PeerId, host: str | None = None) -> None:
+        super().__init__(router, me)
+        self._host = host
+        self._tokens = itertools.count(1)
+        self._shadows: ShadowClient | None = None
+        self._feedback: ErrorFeedback | None = None
+
+    @property
+    def crosses_hosts(self) -> bool:
+        """True if the table has dense BSP steps, and a primary on another host than the worker's."""
+        entry, members = self.router.entry, self.router.source.view.map.members
+        return (
+            self._host is not None
+            and entry.spec.has_dense_steps
+            and any(members[block.chain[0]].host != self._host for block in entry.blocks)
+        )
+
+    def _primary(self, index: int) -> Member:
+        return self.router.source.view.map.members[self.router.entry.chains[index][0]]
+
+    def is_remote(self, index: int) -> bool:
+        """Return True if the primary of slice ``index`` is on another host than the worker."""
+        return self._primary(index).host != self._host
+
+    async def stage(
+        self, index: int, step: int, body: Sequence[memoryview], replica: Member | None = None
+    ) -> int:
+        """Send the sums of a slice ahead of their push, to its primary or to another ``replica``.
+
+        Returns:
+            The token by which the push refers to the sums, or 0 if the replica does not have them.
+        """
+        router, token = self.router, next(self._tokens)
+        try:
+            reply = await router.pool.request(
+                (replica or self._primary(index)).address,
+                StageSums(self.name, *self.me, step, index, token),
+                body,
+                timeout=router.timeout,
+                attempt=router.attempt,
+                on_progress=router.record_progress,
+            )
+        except ParamserverError as error:
+            log.debug("cannot stage slice %s of step %s: %s", index, step, error)
+            return 0
+        return token if reply.stored else 0
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
         """Set up the state for compressing pushes and pulls, if the table uses compression."""
@@ -74,6 +129,7 @@ class WorkerTable(TableClient):
         early: bool,
         learning_rate: float | None = None,
         groups: Groups = (),
+        overlapped: Overlapped | None = None,
     ) -> StepOutcome:
         """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
 
@@ -94,6 +150,7 @@ class WorkerTable(TableClient):
                 False to return once the step is committed.
             learning_rate: If given, it replaces the scheduled rate; the same in all the step's pushes.
             groups: If given, they replace all hyperparameters; the same in all the step's pushes.
+            overlapped: Given if, and only if, `crosses_hosts` was True when the sums were computed.
 
         Returns:
             The outcome.
@@ -104,7 +161,12 @@ class WorkerTable(TableClient):
             Evicted: This worker was evicted from the run.
             RequestFailed: A primary did not respond within the timeout.
         """
-        push = StepPush(
+        create: Callable[..., StepPush] = StepPush
+        if overlapped is not None:
+            create = partial(
+                RemotePush, host=self._host, overlapped=overlapped, hand_over=self.stage
+            )
+        push = create(
             self.router,
             self.me,
             sums,

@@ -13,8 +13,8 @@ from unittest import mock
 from paramserver.base.arrays import Floats
 from paramserver.shard.jobs import Job
 from paramserver.shard.replication.messages import SliceBatch
+from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
-from paramserver.shard.replication.rounds import Replay
 from paramserver.shard.rounds.state import RoundWork
 
 FAULT_RATES = 0.0, 0.0, 0.1, 0.1, 1.0
@@ -46,13 +46,13 @@ class ReplayChecker:
                 (s.index, s.n, _bits([s.weights.array, *s.state])) for s in work._rounds
             )
 
-        def on_run(replay: Replay) -> list[Floats] | None:
+        def on_run(replay: Replay, *runners: Any) -> bool:
             old = [array.copy() for array in replay.old]
             if self._rng.random() < self._fault_rate:
                 self._rng.choice(old)[self._rng.randrange(old[0].size)] += 1
-            result = run(replace(replay, old=old))
-            self._events["mismatched rounds"] += result is None
-            if result is None and not self._fault_rate:
+            result = run(replace(replay, old=old), *runners)
+            self._events["mismatched rounds"] += not result
+            if not result and not self._fault_rate:
                 self._fail(f"a backup of slice {replay.index} could not reproduce a round")
             return result
 
@@ -74,8 +74,10 @@ class ReplayChecker:
         state = batch.slice, local.backup.n, _bits(local.backup.arrays)
         if local.backup.n < batch.n or state not in self._states[table.name]:
             self._fail(f"a backup of slice {batch.slice} differs from its primary at {batch.n}")
-        if batch.round is not None:
-            self._events[f"rounds replicated as {'pushes' if batch.round.encoded else 'sums'}"] += 1
+        if batch.update is not None:
+            self._events[
+                f"rounds replicated as {'pushes' if batch.update.encoded else 'sums'}"
+            ] += 1
             self._events["rounds forwarded by a backup"] += local.replica.position.depth > 1
         elif batch.arrays and batch.prev_index is not None:
             self._events["rounds replicated in full"] += 1

@@ -17,7 +17,7 @@ from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.shard.compression.slices import Encoded, SliceCodec
 from paramserver.shard.messages import RoundRules
-from paramserver.shard.replication.rounds import Replay
+from paramserver.shard.replication.replay import Replay
 from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
@@ -84,14 +84,14 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
         links, full = REPLICAS - 1, 2 * 4 * SIZE
         update = 2 * sum(SliceCodec(spec).sizes) if compression else 4 * SIZE
         assert [await merge(), await merge()] == [links * update] * 2
-        assert counted(shards, "replayed_rounds") == 2 * links * spec.slices
-        assert counted(shards, "mismatched_rounds") == 0
+        assert counted(shards, "replayed_updates") == 2 * links * spec.slices
+        assert counted(shards, "mismatched_updates") == 0
 
         with monkeypatch.context() as patch:
             run = Replay.run
             patch.setattr(Replay, "run", lambda own: run(replace(own, old=own.old[::-1])))
             assert await merge() == update + links * full
-        assert counted(shards, "mismatched_rounds") == spec.slices
+        assert counted(shards, "mismatched_updates") == spec.slices
         assert await merge() == links * update
 
         for shard in shards[:-1]:

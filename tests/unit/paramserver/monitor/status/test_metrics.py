@@ -100,7 +100,7 @@ def document(**other: Any) -> dict[str, Any]:
             "address": "",
             "uptime": 12.5,
             "sent": {"frames": 3, "bytes": 200},
-            "replication": {"sent_bytes": 120, "replayed_rounds": 5, "mismatched_rounds": 1},
+            "replication": {"sent_bytes": 120, "replayed_updates": 5, "mismatched_updates": 1},
             "device": "pocl",
         },
         "coordinator": {"state": "connected", "leader": "peer-0", "is_leader": True},
@@ -134,8 +134,8 @@ def test_peer_and_cluster_metrics() -> None:
     assert values["paramserver_sent_frames_total", ()] == 3
     assert values["paramserver_sent_bytes_total", ()] == 200
     assert values["paramserver_replication_sent_bytes_total", ()] == 120
-    assert values["paramserver_replication_replayed_rounds_total", ()] == 5
-    assert values["paramserver_replication_mismatched_rounds_total", ()] == 1
+    assert values["paramserver_replication_replayed_updates_total", ()] == 5
+    assert values["paramserver_replication_mismatched_updates_total", ()] == 1
     assert values["paramserver_is_leader", ()] == 1
     assert values["paramserver_coordinator_connected", ()] == 1
     assert values["paramserver_members", ()] == 3

@@ -63,7 +63,7 @@ class Chain:
                 == np.stack([slice_.weights.array, *slice_.state]).tobytes()
             )
             assert slice_.is_committed
-            assert slice_.applied_round is backup.applied_round is None
+            assert slice_.last_update is backup.last_update is None
         return outgoing[0].message
 
 

@@ -1,0 +1,187 @@
+"""Replicates an update by sending its gradient, from which the backup computes the result. No I/O.
+
+With Adam, the result of a BSP step is three times as large as its summed gradient, and compressed
+pushes are smaller still. The same holds for a DiLoCo round. But replicas must be bit-identical, or a
+failover would silently change the weights. So the batch carries a checksum of the primary's result.
+The backup *replays* the update into new arrays, and keeps them only if their checksum is the same. It
+then has exactly the state that an ordinary batch would have carried. If the batch is not acknowledged,
+for whatever reason, the primary sends the weights and the optimizer state instead.
+
+For example, primary A applies a step of Adam to a 4 MB slice, and sends backup B the 4 MB of the summed
+gradient instead of 12 MB of weights and moments. If B's result differs in a single bit, B discards it,
+keeps its old state, and does not acknowledge. A then sends the 12 MB. The step is committed only after
+that, and B serves no weights that it has not verified, so a mismatch costs bandwidth but never
+correctness.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.base import Floats, PeerId, Span
+from paramserver.config import children
+from paramserver.errors import BadMessage, OutOfMemory
+from paramserver.shard.dense.staging import Staging
+from paramserver.shard.dense.update_ops import Change, update_ops
+from paramserver.shard.jobs import Job, Runners
+from paramserver.shard.memory import allocate_resident
+from paramserver.shard.replication.messages import (
+    DedupEntry,
+    EncodedSum,
+    EntryKind,
+    RoundUpdate,
+    SliceBatch,
+    StepUpdate,
+)
+from paramserver.shard.rounds.outer_step import add_push, apply_outer_step, checksum_of, has_rounds
+from paramserver.shard.slice import LastUpdate
+from paramserver.shard.table import ShardTable
+from paramserver_kernels.codec import CodecRunner
+from paramserver_kernels.errors import KernelError, NotFinite
+
+
+def count_updates(changes: Sequence[DedupEntry | None]) -> int:
+    """Return the number of changes that alter the weights. Each push of a DiLoCo round is a change."""
+    return sum([entry is None or entry.kind is EntryKind.PUSH for entry in changes])
+
+
+def pushes_of(update: StepUpdate | RoundUpdate) -> int:
+    """Return the number of changes that an update adds to a slice's replication log."""
+    return update.pushes if isinstance(update, RoundUpdate) else 1
+
+
+def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | RoundUpdate) -> int:
+    """Return the size, in float32 words, of the payload of a batch that carries an update.
+
+    The caller must have checked the batch's slice index.
+
+    Raises:
+        BadMessage: The batch is not one step or round of this table.
+    """
+    index, is_step = batch.slice, isinstance(update, StepUpdate)
+    if (
+        not (table.spec.has_dense_steps if is_step else has_rounds(table.spec))
+        or batch.arrays
+        or batch.vectors is not None
+        or count_updates(batch.changes) != pushes_of(update)
+        or (update.encoded and table.codec is None)
+        or (not is_step and len(update.encoded) not in (0, pushes_of(update)))
+    ):
+        raise BadMessage(f"the update in a batch for slice {index} does not match the batch")
+    if table.codec is None or not update.encoded:
+        return table.bounds[index + 1] - table.bounds[index]
+    included = [push for push in update.encoded if isinstance(push, int) or not push.token]
+    return len(included) * table.codec.sizes[index] // 4
+
+
+def gather_pushes(
+    table: ShardTable, batch: SliceBatch, payload: Floats, staging: Staging | None
+) -> LastUpdate | None:
+    """Return a batch's update with its gradient, or with one array for each of its compressed pushes.
+
+    The result is None if the update refers to sums that are not in ``staging``. The caller must have
+    checked the batch with `payload_size`.
+    """
+    update = batch.update
+    assert update is not None
+    if table.codec is None or not update.encoded:
+        return LastUpdate(update, [payload])
+    size = table.codec.sizes[batch.slice] // 4
+    included = iter(payload.reshape(-1, size))
+    if isinstance(update, RoundUpdate):
+        return LastUpdate(update, [*included])
+    staged: dict[tuple[PeerId, int], Floats | None] = {}
+    parts = []
+    for push in update.encoded:
+        if not push.token:
+            parts.append(next(included))
+            continue
+        worker = PeerId(push.worker, push.incarnation)
+        if (worker, push.token) not in staged and staging is not None:
+            staged[worker, push.token] = staging.take(
+                batch.slice, worker, batch.step - 1, push.token
+            )
+        body = staged.get((worker, push.token))
+        if body is None or body.size < (push.position + 1) * size:
+            return None
+        parts.append(body[push.position * size :][:size])
+    return LastUpdate(update._replace(encoded=[EncodedSum(*p[:2]) for p in update.encoded]), parts)
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """An update that a backup has to compute. `run` writes only to ``new``, on any thread.
+
+    Attributes:
+        table: Describes the table, and holds no slices.
+        index: The slice.
+        n: The number of updates before this one.
+        source: The result of `gather_pushes`.
+        old: The slice's weights and optimizer state before the update.
+        new: Receives the weights and optimizer state after the update.
+    """
+
+    table: ShardTable
+    index: int
+    n: int
+    source: LastUpdate
+    old: Sequence[Floats]
+    new: Sequence[Floats]
+
+    def run(self, runners: Runners, codec: CodecRunner) -> bool:
+        """Compute the update, and return True if the result matches the primary's checksum.
+
+        Raises:
+            BadMessage, NonFinite: A push is malformed.
+            OutOfMemory: An allocation failed.
+        """
+        update = self.source.update
+        try:
+            if isinstance(update, StepUpdate):
+                self._apply_step(update, runners, codec)
+            else:
+                self._apply_round(update, codec)
+        except MemoryError:
+            raise OutOfMemory("out of memory while replaying an update") from None
+        except (NotFinite, KernelError):  # the primary had neither error
+            return False
+        return checksum_of(self.new) == update.checksum
+
+    def _apply_step(self, step: StepUpdate, runners: Runners, codec: CodecRunner) -> None:
+        gradient = self.source.payload[0]
+        if step.encoded:
+            sums = {Span(*s[:2]): p for s, p in zip(step.encoded, self.source.payload, strict=True)}
+            gradient = self._add_up(Span(0, step.encoded[-1].stop), sums, codec)
+        for new, old in zip(self.new[1:], self.old[1:], strict=True):
+            new[:] = old
+        slice_ = self.table.new_slice(self.index, 0)
+        slice_.restore(self.old[0], tuple(self.new[1:]), self.n, self.n)
+        slice_.bounded = True  # the state is a copy, so the optimizer need not back it up
+        change = Change(slice_, gradient, step.scale, 0.0, self.new[0], None, *step[1:6])
+        Job(update_ops(self.table, [change])).run(runners)
+
+    def _add_up(self, subtree: Span, sums: dict[Span, Floats], codec: CodecRunner) -> Floats:
+        """Decode the sums within a subtree, and add them in the order of the reduction tree."""
+        if subtree in sums:
+            return self._decode(sums[subtree], codec)
+        if len(subtree) <= 1:
+            raise BadMessage(f"a step of slice {self.index} lacks microbatch {subtree.start}")
+        left, right = (self._add_up(child, sums, codec) for child in children(subtree))
+        with np.errstate(all="ignore"):
+            return np.add(left, right, out=left)
+
+    def _apply_round(self, round_: RoundUpdate, codec: CodecRunner) -> None:
+        spec, size = self.table.spec, self.old[0].size
+        trainable = min(max(spec.size - spec.state - self.table.bounds[self.index], 0), size)
+        total, earlier = allocate_resident(size) if round_.encoded else self.source.payload[0], 0
+        for push, examples in zip(self.source.payload, round_.encoded, strict=False):
+            add_push(total, self._decode(push, codec), examples, earlier, trainable)
+            earlier += examples
+        apply_outer_step(round_.step, total, trainable, self.old, self.new)
+
+    def _decode(self, push: Floats, codec: CodecRunner) -> Floats:
+        assert self.table.codec is not None
+        return self.table.codec.decode([self.index], push.view(np.uint8), codec)

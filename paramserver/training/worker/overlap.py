@@ -1,0 +1,140 @@
+"""Overlaps the computation of a BSP microbatch with the transfers to and from other hosts.
+
+Without overlap, the link is idle while a worker computes, and the device is idle while it transfers. An
+`Overlap` removes both waits (Li et al. 2020, PyTorch DDP; Jayarajan et al. 2019, P3):
+
+- The forward pass of a step starts while the previous step's push is still receiving the weights, and
+  each layer waits only for its own slices. This computation is speculative. If the push does not end
+  with exactly these weights, the worker abandons the microbatch and computes it again.
+- During the backward pass, each finished slice of the gradient is staged at its primary; see
+  `paramserver.shard.dense.staging`. The push that follows refers to those slices.
+
+Neither changes a result. For example, a model has four slices, and a worker has pushed step 6. When
+slices 0 and 1 of step 7 have arrived, the device computes the first half of the forward pass, and then
+waits for slice 2. If the primary of that slice dies, the push may get a reply from its successor, and
+the forward pass goes on. If it gets `StepNotOpen` instead, the worker abandons the microbatch, of which
+no shard and no report has learned anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from bisect import bisect_left, bisect_right
+from collections.abc import AsyncIterator, Sequence
+from concurrent.futures import Future
+
+import numpy as np
+
+from paramserver.base import Floats, cancel_and_wait, precise_clock
+from paramserver.training.worker.table import WorkerTable
+
+STAGING_WINDOW = 3
+"""The number of slices that a worker stages at a time.
+
+A longer queue in the transport would hold up the first layers, which are finished last but are needed
+first.
+"""
+
+Summands = Sequence[Sequence[Floats]]
+"""For each partial sum of a push, the table-sized arrays that add up to it, in that order."""
+
+
+class Overlap:
+    """The transfers of one microbatch. Implements `paramserver.training.task.Transfers`.
+
+    Create it on the event loop. Only the methods of `Transfers` are called on the compute thread.
+
+    Args:
+        table: The worker's table.
+        has_weights: False if the weights are still to arrive; see `on_weights`.
+
+    Attributes:
+        abandoned: True if the microbatch's result is going to be discarded.
+    """
+
+    def __init__(self, table: WorkerTable, *, has_weights: bool) -> None:
+        self._table, self._spec = table, table.router.entry.spec
+        self._bounds = self._spec.bounds
+        self._loop, self._now = asyncio.get_running_loop(), precise_clock()
+        self._arrivals = [Future[None]() for _ in range(0 if has_weights else self._spec.slices)]
+        self._started, self._waited = self._now(), 0.0
+        self._blocked_since: float | None = None
+        self._unfinished = np.diff(self._bounds).tolist()  # elements of the gradient, by slice
+        self._finished = asyncio.PriorityQueue[tuple[bool, int]]()
+        self.abandoned = False
+
+    def _slices(self, start: int, stop: int) -> range:
+        return range(bisect_right(self._bounds, start) - 1, bisect_left(self._bounds, stop))
+
+    # Weights
+
+    def on_weights(self, index: int | None) -> None:
+        """Let the forward pass read the slice ``index``. None abandons the microbatch."""
+        self.abandoned |= index is None
+        for arrival in self._arrivals if index is None else [self._arrivals[index]]:
+            if not arrival.done():
+                arrival.set_result(None)
+
+    def wait_for_weights(self, start: int, stop: int) -> None:
+        """Block until the weights have arrived, which the push that receives them bounds in time."""
+        for index in self._slices(start, stop) if self._arrivals else ():
+            if not self._arrivals[index].done():
+                self._blocked_since = self._blocked_since or self._now()
+                self._block(self._arrivals[index])
+        if (since := self._blocked_since) is not None:
+            self._blocked_since, self._waited = None, self._waited + self._now() - since
+
+    def _block(self, arrival: Future[None]) -> None:
+        arrival.result()
+
+    @property
+    def computed(self) -> float:
+        """The seconds since the microbatch started, without those in which it waited for weights."""
+        return max((self._blocked_since or self._now()) - self._started - self._waited, 0.0)
+
+    # The gradient
+
+    def gradient_ready(self, start: int, stop: int) -> None:
+        """Queue the slices whose gradient is now complete for staging."""
+        for index in self._slices(start, stop):
+            low, high = self._bounds[index : index + 2]
+            self._unfinished[index] -= min(stop, high) - max(start, low)
+            if not self._unfinished[index]:
+                rank = self._spec.transfer_rank(index)
+                self._loop.call_soon_threadsafe(self._finished.put_nowait, rank)
+
+    @contextlib.asynccontextmanager
+    async def staging(
+        self, step: int, summands: Summands, staged: dict[int, asyncio.Task[int]]
+    ) -> AsyncIterator[None]:
+        """Stage the finished slices of a push's sums, until the ``async with`` block ends.
+
+        The block must end before any of the ``summands`` is modified. ``staged`` receives the task
+        that stages each slice, which the caller then owns; see `WorkerTable.stage`.
+        """
+
+        async def stage_finished() -> None:
+            while await window.acquire():
+                while not self._table.is_remote(index := (await self._finished.get())[1]):
+                    pass
+                part = slice(*self._bounds[index : index + 2])
+                body = [_add_up(arrays, part).data.cast("B") for arrays in summands]
+                staged[index] = asyncio.create_task(self._table.stage(index, step, body))
+                staged[index].add_done_callback(lambda _: window.release())
+
+        window = asyncio.Semaphore(STAGING_WINDOW)
+        task = asyncio.create_task(stage_finished())
+        try:
+            yield
+        finally:
+            await cancel_and_wait(task)
+
+
+def _add_up(arrays: Sequence[Floats], part: slice) -> Floats:
+    """Return the sum of a range of ``arrays``, without a copy if there is only one array."""
+    total = arrays[0][part]
+    with np.errstate(all="ignore"):  # the worker checks its own sum before it pushes
+        for number, array in enumerate(arrays[1:]):
+            total = np.add(total, array[part], out=total if number else None)
+    return total
