@@ -40,7 +40,9 @@ MLP = {
     "train.batch_size": 1024,
 }
 """An MLP with 12.4 million parameters on MNIST."""
-ENDLESS = {"train.epochs": EPOCHS}
+UNINTERRUPTED = {"train.epochs": EPOCHS, "checkpoint.every": 86400}
+LONG_EPOCHS = {"data.windows_per_epoch": 600_000}
+"""Postpones the transformer's validation. The other recipes have none."""
 TRAFFIC_BATCH_SIZE = 96
 """The traffic does not depend on the batch, so its cases take a small one that 2 to 4 hosts divide."""
 TRAFFIC_PERIODS = Periods(warmup=Period(0.0, 3), window=Period(0.0, 8))
@@ -90,6 +92,7 @@ class Scenario:
 def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
     """Return all scenarios, in the order of their rows."""
     untargeted = dict.fromkeys((DDP, ONE_HOST))
+    transformer = transformer.with_keys(LONG_EPOCHS)
     small_batch = mlp.with_keys({"train.batch_size": TRAFFIC_BATCH_SIZE})
     return [
         Scenario("mlp/1gbit", mlp, {DDP: 0.9, ONE_HOST: 1.3}),
@@ -127,7 +130,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 async def _compare(
     settings: Settings, reporter: Reporter, scenario: Scenario, sides: Sequence[str]
 ) -> None:
-    job = scenario.job.with_keys({**ENDLESS, "device.select": settings.device})
+    job = scenario.job.with_keys({**UNINTERRUPTED, "device.select": settings.device})
     periods = (TRAFFIC_PERIODS if scenario.traffic else PERIODS).under(settings)
     links = equal_links(scenario.hosts, scenario.rate)
 

@@ -139,6 +139,19 @@ def test_train_rows_share_one_baseline() -> None:
 
 @pytest.mark.integration
 @pytest.mark.long
+@pytest.mark.usefixtures("_namespaces")
+def test_lan_counts_the_traffic_of_a_ring_all_reduce() -> None:
+    pytest.importorskip("torch")
+    cases = "--case=traffic/3-hosts/*", "--case=mlp/half-speed/one-host"
+    slowed, ddp, int8, _ = parse_rows(bench("lan", "--quick", "--json", *cases))
+    assert (slowed["against"], slowed["target"]) == ("one host", 1.0)
+    model_megabytes = 4 * 669_706 / 1e6
+    assert ddp["other"] == pytest.approx(2 * 2 / 3 * model_megabytes, rel=0.1)
+    assert int8["other"] == ddp["ours"] > 0
+
+
+@pytest.mark.integration
+@pytest.mark.long
 def test_torch_script_trains_on_both_sides_and_loses_no_example() -> None:
     pytest.importorskip("torch")
     rows = {row["case"]: row for row in parse_rows(bench("torch", "--quick", "--json"))}

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import math
-import shutil
 import signal
 import subprocess
 import sys
@@ -24,14 +23,6 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 SLOWLINK = (sys.executable, "-m", "scripts.benchmarks", "slowlink", "--quick", "--json")
 MNIST_BYTES, MNIST_STEPS = 4 * 669_706, 20
-
-
-@pytest.fixture
-def _namespaces() -> None:
-    if subprocess.run(["unshare", "--map-root-user", "--net", "true"], check=False).returncode:
-        pytest.skip("NO NETWORK OF ONE'S OWN: that needs the right to use unshare")
-    if shutil.which("wirefilter") is None:
-        pytest.skip("NO WIREFILTER: vde-wirefilter is not installed")
 
 
 def bench(*arguments: str) -> tuple[dict[str, dict[str, Any]], str]:

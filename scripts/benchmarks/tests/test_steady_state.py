@@ -9,6 +9,7 @@ from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.loading import load_recipe
 from scripts.benchmarks.suites.jobs import Job, image_keys, set_options, text_keys
+from scripts.benchmarks.suites.lan import MLP, scenarios
 from scripts.benchmarks.suites.scaling.emulated import seconds_per_step
 from scripts.benchmarks.suites.steady_run import Period, Periods, seconds_per_example
 from scripts.benchmarks.suites.train import workloads
@@ -64,3 +65,11 @@ def test_train_cases_name_their_batch_and_size(
             assert name.split("/")[1] == f"batch{recipe.train.batch_size}"
         sizes.append(RecipeTask(recipe, load_dataset(recipe.data)).model.size)
     assert sizes == [669_706, 431_080, 818_241, 50_401_546]
+
+
+def test_lan_ranks_get_equal_shares_of_the_batch(tmp_path: Path) -> None:
+    images = image_keys(tmp_path, quick=True)
+    mlp, text = Job("mnist", images).with_keys(MLP), text_keys(tmp_path)
+    for scenario in scenarios(mlp, Job("lenet", images), Job("charlm-transformer", text)):
+        recipe = load_recipe(scenario.job.recipe, sets=set_options(scenario.job.overrides)).config
+        assert recipe.train.batch_size % scenario.hosts == 0
