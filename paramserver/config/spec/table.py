@@ -278,14 +278,6 @@ class TableSpec(FrozenModel):
         """True if the table has BSP steps that consist of nothing but an optimizer's dense update."""
         return self.consistency == "bsp" and self.combine == "update" and not self.rows
 
-    def transfer_rank(self, index: int) -> tuple[bool, int]:
-        """Return a key that sorts slices into the order in which a forward pass needs their weights.
-
-        That is the table's order, except that the non-trainable state at its end comes first, because
-        any layer may read it.
-        """
-        return self.bounds[index + 1] <= self.size - self.state, index
-
     @property
     def sparse_tables(self) -> list[tuple[str, RowsSpec]]:
         """The sparse tables with their names, in the order in which messages and shards list them."""

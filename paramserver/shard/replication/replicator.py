@@ -261,7 +261,7 @@ class Replicator:
         ]
         if not due:
             return []
-        due.sort(key=lambda local: replicated.layout.spec.transfer_rank(local.index))
+        due.sort(key=lambda local: local.index)  # the order in which a forward pass needs them
         batches = build_backup_batches([r for r in due if r.primary is None], self._clock())
         primaries = [local for local in due if local.primary is not None]
         table = self._store.tables.get(replicated.name)

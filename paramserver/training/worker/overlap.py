@@ -54,14 +54,15 @@ class Overlap:
     """
 
     def __init__(self, table: WorkerTable, *, has_weights: bool) -> None:
-        self._table, self._spec = table, table.router.entry.spec
-        self._bounds = self._spec.bounds
+        self._table, self._bounds = table, table.router.entry.spec.bounds
         self._loop, self._now = asyncio.get_running_loop(), precise_clock()
-        self._arrivals = [Future[None]() for _ in range(0 if has_weights else self._spec.slices)]
+        self._arrivals = [
+            Future[None]() for _ in range(0 if has_weights else len(self._bounds) - 1)
+        ]
         self._started, self._waited = self._now(), 0.0
         self._blocked_since: float | None = None
         self._unfinished = np.diff(self._bounds).tolist()  # elements of the gradient, by slice
-        self._finished = asyncio.PriorityQueue[tuple[bool, int]]()
+        self._finished = asyncio.PriorityQueue[int]()
         self.abandoned = False
 
     def _slices(self, start: int, stop: int) -> range:
@@ -101,8 +102,7 @@ class Overlap:
             low, high = self._bounds[index : index + 2]
             self._unfinished[index] -= min(stop, high) - max(start, low)
             if not self._unfinished[index]:
-                rank = self._spec.transfer_rank(index)
-                self._loop.call_soon_threadsafe(self._finished.put_nowait, rank)
+                self._loop.call_soon_threadsafe(self._finished.put_nowait, index)
 
     @contextlib.asynccontextmanager
     async def staging(
@@ -116,7 +116,7 @@ class Overlap:
 
         async def stage_finished() -> None:
             while await window.acquire():
-                while not self._table.is_remote(index := (await self._finished.get())[1]):
+                while not self._table.is_remote(index := await self._finished.get()):
                     pass
                 part = slice(*self._bounds[index : index + 2])
                 body = [_add_up(arrays, part).data.cast("B") for arrays in summands]

@@ -79,7 +79,7 @@ class RemotePush(StepPush):
             async with window:
                 await router.send_to_all(self._send_group, slices=[index])
 
-        await gather_or_cancel(map(send, sorted(self._open, key=router.entry.spec.transfer_rank)))
+        await gather_or_cancel(map(send, sorted(self._open)))
         return self._held
 
     async def _request(self, call: GroupCall, message: PushSums) -> PushSumsReply:
