@@ -174,8 +174,12 @@ class SchedulerService:
                 on_reply(reply)
         self._commits.notify()
 
-    async def _wait_committed(self) -> None:
-        """Wait until the current state is committed, so that it is safe to expose.
+    async def _once_committed(self, message: object) -> Response:
+        """Respond with a `message` that describes the current state, once that state is committed.
+
+        The message must be built before the wait, because the run handles further commands meanwhile,
+        which a failover may undo. For example, a solver could otherwise get the loss of a step that the
+        next scheduler has not closed, and that scheduler would ignore the solver's `SolverStepDone`.
 
         Raises:
             NotReady: The backups did not acknowledge it in time.
@@ -184,6 +188,7 @@ class SchedulerService:
         number = replica.last_index
         if not await self._commits.until(lambda: replica.commit_index >= number, self._max_wait):
             raise self._commit_timeout()
+        return Response(message)
 
     def _commit_timeout(self) -> NotReady:
         return NotReady(f"timed out waiting for the backups of run {self.spec.name}: retry")
@@ -390,28 +395,25 @@ class SchedulerService:
         await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         silent = self._now() > self._driver_deadline
         status = RunStatus(self.run.revision, self.describe(), driver_silent=silent)
-        # Waiting after the reply is built ensures that no failover can undo what it reports.
-        await self._wait_committed()
-        return Response(status)
+        return await self._once_committed(status)
 
     @handles(AwaitDirective)
     async def _await_directive(self, request: Request[AwaitDirective]) -> Response:
         query = request.message
         await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         directive = build_directive(self.run, self._replicated.time(self._now()))
-        # Waiting after the reply is built ensures that no failover can undo what it reports.
-        await self._wait_committed()
+        response = await self._once_committed(directive)
         # The driver does not poll while it transfers weights, which may take arbitrarily long.
         busy = directive.initializing or directive.save_best is not None
         self._driver_deadline = math.inf if busy else self._now() + self.spec.recovery_timeout
-        return Response(directive)
+        return response
 
     @handles(AwaitSnapshot)
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:
         step = request.message.step
         await self._snapshots.until(lambda: self.run.snapshot_at(step) is not None, self._max_wait)
-        await self._wait_committed()
-        return Response(self.run.snapshot_at(step) or SnapshotAt(step=step, state=None))
+        snapshot = self.run.snapshot_at(step) or SnapshotAt(step=step, state=None)
+        return await self._once_committed(snapshot)
 
     @handles(AwaitStep)
     async def _await_step(self, request: Request[AwaitStep]) -> Response:
@@ -419,10 +421,10 @@ class SchedulerService:
         await self._status_changes.until(
             lambda: self.run.finished or self.run.step.number > step, self._max_wait
         )
-        await self._wait_committed()
         finished = self.run.finished
         examples, loss = self.run.step.loss_of(step) or (0 if finished else None, 0.0)
-        return Response(StepLoss(examples, loss, finished or self.run.stopped_because is not None))
+        stopping = finished or self.run.stopped_because is not None
+        return await self._once_committed(StepLoss(examples, loss, stopping))
 
     @handles(FetchEvalStats)
     def _fetch_eval_stats(self, request: Request[FetchEvalStats]) -> Response:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
@@ -19,11 +20,22 @@ from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Request
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.scheduler.messages import Ack, Leave, Report, StepPlan, StepProgress, WatchRun
+from paramserver.scheduler.messages import (
+    Ack,
+    AwaitSnapshot,
+    AwaitStep,
+    Leave,
+    Report,
+    SnapshotAt,
+    StepLoss,
+    StepPlan,
+    StepProgress,
+    WatchRun,
+)
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.long_poll import LongPolls
 from paramserver.scheduler.serving.service import SchedulerService
-from tests.harness.runs import A, B, report, results_for, spec, start_run, waits_at
+from tests.harness.runs import A, B, plan_of, report, results_for, spec, start_run, waits_at
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)
@@ -164,6 +176,37 @@ async def watch_during_replication() -> None:
 def test_status_has_only_committed_events() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(watch_during_replication())
+
+
+async def close_a_step_during_replication(query: Any, still_open: object) -> None:
+    service = scheduler(spec(timeout=TIMEOUT), successor=B)
+    run, replica = service.run, service._replicated.replica
+    start_run(run, A)
+    step = run.request_snapshot(0)
+    service.handle(report(A))
+    acknowledged = replica.next_batch(0.0)
+    asked = asyncio.create_task(channel_to(service).request(query, timeout=TIMEOUT))
+    await elapse(LONG_POLL_FRACTION * TIMEOUT + 0.1)
+    service.handle(report(A, **waits_at(plan_of(run, A), step - 1, committed=step)))
+    assert run.step.number == step == 2
+    replica.on_ack(acknowledged)
+    service.apply_committed()
+    assert await asked == still_open
+
+
+@pytest.mark.parametrize(
+    ("query", "still_open"),
+    [
+        (AwaitStep("run", 1), StepLoss(None, 0.0, stopping=False)),
+        (AwaitSnapshot("run", 2), SnapshotAt(step=2, state=None)),
+    ],
+    ids=["loss", "snapshot"],
+)
+def test_driver_learns_of_no_step_that_a_failover_could_reopen(
+    query: Any, still_open: object
+) -> None:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(close_a_step_during_replication(query, still_open))
 
 
 async def test_long_poll_ignores_results_of_earlier_commands() -> None:
