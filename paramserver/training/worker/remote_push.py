@@ -27,6 +27,8 @@ MAX_OPEN_SLICES = 64
 
 All workers push the slices in the same order, so they cannot wait for each other in a cycle.
 """
+MAX_ORDERING_DELAY = 0.25
+"""The seconds for which a push may hold back its requests, so that they arrive in the slices' order."""
 
 
 @dataclass(slots=True)
@@ -73,6 +75,10 @@ class RemotePush(StepPush):
         if self._is_resend and self._message.norm is None:
             self._overlapped.on_weights(None)
         self._is_resend = True
+        # The first layers are finished last, so they are still being staged. If the other slices closed
+        # their step now, their replication would take the link before the layers that are needed first.
+        if staging := [task for task in self._staged.values() if not task.done()]:
+            await asyncio.wait(staging, timeout=MAX_ORDERING_DELAY)
         window, router = asyncio.Semaphore(MAX_OPEN_SLICES), self._router
 
         async def send(index: int) -> None:
