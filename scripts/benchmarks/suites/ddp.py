@@ -33,7 +33,6 @@ from scripts.benchmarks.harness.pinning import keep_freed_memory
 from scripts.benchmarks.harness.processes import BenchProcess
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.suites.jobs import PEERS
-from scripts.benchmarks.suites.kernels.networks import has_images
 from scripts.benchmarks.suites.kernels.torch_baseline import LAYOUTS, Torch
 from scripts.benchmarks.suites.kernels.torch_network import build_network
 
@@ -222,7 +221,9 @@ class TunedRank:
         """Build a recipe's model; select the fastest layout, execution mode and bucket size."""
         task = _load_task(recipe, options)
         self._batch_size, self._seconds = task.recipe.train.batch_size, math.inf
-        layouts = LAYOUTS[: 2 if has_images(task.model) else 1]
+        network = build_network(self._library.api, task.model, task.model.initial_weights(0))
+        # The layout is that of convolutions' weights, so it is the same for any other model.
+        layouts = LAYOUTS[: 2 if any(p.dim() == 4 for p in network.parameters()) else 1]
         variants = [(layout, False, bucket) for layout in layouts for bucket in buckets]
         # The compiler chooses its own layouts, and its one graph yields all gradients at once.
         variants += [(LAYOUTS[0], True, None)] * self._library.compiled
