@@ -13,6 +13,8 @@ scenario      generates a cluster, a run and a fault schedule from a seed
 slow_network  scenarios with compression or DiLoCo, and the checks of shadows and rounds
 invariants    properties that must hold under any fault
 replicas      compares the rows of a slice's replicas
+replays       compares the weights that backups store and serve with their primary's
+staging       checks the sums that workers send ahead of their pushes
 takeovers     checks how the scheduler treats a worker that lost its microbatches
 runner        simulates one seed
 seeds         simulates many seeds in parallel

@@ -8,15 +8,21 @@ example is applied.
 With parameter groups, the same result takes every part of that protocol. Odd examples weigh 4 and
 even ones 0, each group has a learning rate that changes with every step, and the gradient cancels a
 weight decay, which shrinks the elements of other steps' examples unless they are skipped as unused.
+
+With momentum, the gradient cancels what the previous step has left in the velocity, so the result is
+exact only if no replica ever loses its optimizer state. With clipping by value, it is twice too large.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Generator, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
-from typing import Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 
@@ -37,8 +43,10 @@ from paramserver.training.task import (
     RowReader,
     StepResult,
 )
+from paramserver.training.worker.overlap import Overlap
 from tests.harness.simulation import rows
 from tests.harness.simulation.blobs import BlobCache
+from tests.harness.simulation.loop import SimulatedLoop, WouldBlock
 
 INITIAL_WEIGHT = 64.0
 """The initial value of every weight."""
@@ -46,6 +54,15 @@ DIVERGING_RUN = "diverging"
 """The name of a run whose gradients are not finite from the middle of its first epoch."""
 OVERRIDDEN_RATE = 1000.0
 """The table's learning rate in a run whose workers send parameter groups."""
+LAYERS = 3
+"""The number of pieces in which an overlapped microbatch reads the weights and writes the gradient."""
+MAX_PAUSE = 0.1
+"""The longest time between two pieces of a gradient, as a fraction of `Process.work`."""
+GARBAGE = 7777.0
+"""Fills the parts of a gradient that must never be applied."""
+
+Blocking = Generator[asyncio.Future[Any], None, StepResult]
+"""A computation that yields each future for which its thread would block."""
 
 
 def counts(spec: RunSpec, weights: Floats) -> Floats:
@@ -62,11 +79,13 @@ class Arithmetic:
 
     # As in the product's computes. A separate check would cost a whole step of simulated time.
     checks_finite = True
+    overlaps_transfers = True
 
     def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
         self._spec = spec
         self._cache = cache
         self._weights = np.empty(0, np.float32)
+        self._blocked: dict[Overlap, Blocking] = {}
 
     def __repr__(self) -> str:
         return f"<Arithmetic of {self._spec.name}>"
@@ -88,17 +107,70 @@ class Arithmetic:
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Write 1 to the elements of examples ``start`` to ``stop``, and 0 elsewhere."""
-        spec = self._spec
-        if stop > start:
+        overlap = cast(Overlap | None, info.transfers)
+        if stop > start and overlap not in self._blocked:
             self._cache.require(start)
+        mark = partial(self._mark, epoch, start, stop, info)
+        if overlap is None:
+            if weights is not None:
+                self._weights = weights.copy()
+            return mark(out)
+        call = self._blocked.pop(overlap, None) or self._overlapped(overlap, weights, out, mark)
+        try:
+            future = next(call)
+        except StopIteration as end:
+            return cast(StepResult, end.value)
+        self._blocked[overlap] = call
+        raise WouldBlock(future)
+
+    def _overlapped(
+        self,
+        overlap: Overlap,
+        weights: Floats | None,
+        out: Floats,
+        mark: Callable[[Floats], StepResult],
+    ) -> Blocking:
+        """Read the weights layer by layer, and announce the gradient in the opposite order."""
+        loop = cast(SimulatedLoop, asyncio.get_running_loop())
+        process, cuts = loop.running(), loop.random.sample(range(1, out.size), LAYERS - 1)
+        layers = [*pairwise([0, *sorted(cuts), out.size])]
+        overlap._block = _would_block  # type: ignore[method-assign]
         if weights is not None:
-            self._weights = weights.copy()
+            self._weights = np.full_like(weights, math.nan)
+        for start, stop in layers:
+            while (arrival := _arrival_of(overlap, start, stop)) is not None:
+                yield arrival
+            if weights is not None and not overlap.abandoned:
+                self._weights[start:stop] = weights[start:stop]
+        out[:], gradient = GARBAGE, np.full_like(out, GARBAGE)
+        result = _result(1) if overlap.abandoned else mark(gradient)
+        if process.next_gradient_is_nan and not overlap.abandoned:
+            process.next_gradient_is_nan, result = False, replace(result, finite=False)
+        if not result.finite:  # only the last piece shows it
+            gradient[:], gradient[0] = GARBAGE, math.nan
+        for start, stop in reversed(layers):
+            out[start:stop] = gradient[start:stop]
+            if start or loop.random.random() < 0.8:  # a `Compute` need not announce everything
+                overlap.gradient_ready(start, stop)
+            pause = loop.create_future()
+            loop.call_later(loop.random.random() * MAX_PAUSE * process.work, pause.set_result, None)
+            yield pause
+        if not (weights is None or overlap.abandoned or (weights == self._weights).all()):
+            raise WrongWeights("the weights changed during the backward pass")
+        return result
+
+    def _mark(
+        self, epoch: int, start: int, stop: int, info: MicrobatchInfo, out: Floats
+    ) -> StepResult:
+        spec, optimizer = self._spec, self._spec.table.optimizer
         if spec.table.consistency == "bsp" and not (info.discarded or spec.table.compression):
             steps = spec.examples // spec.batch_size
             self._check(epoch, (info.step % steps) * spec.batch_size)
         marked = out.reshape(-1, spec.examples)
         marked[:] = 0
-        marked[:, start:stop] = 1
+        marked[:, start:stop] = 1 if optimizer.clip_value is None else 2
+        if optimizer.name == "momentum" and (epoch or start >= spec.batch_size):
+            marked[:, np.arange(start, stop) - spec.batch_size] -= cast(float, optimizer.momentum)
         if spec.name == DIVERGING_RUN and start >= spec.examples // 2:
             return StepResult(stop - start, {"loss": math.nan}, finite=False)
         if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE:
@@ -151,8 +223,8 @@ class Arithmetic:
 
     def _check(self, epoch: int, position: int) -> None:
         """Verify that the weights include exactly the examples before ``position`` in ``epoch``."""
-        if self._spec.table.optimizer.name != "sgd":
-            return  # only plain SGD counts
+        if self._spec.table.optimizer.name not in ("sgd", "momentum"):
+            return  # other optimizers do not count
         actual = np.floor(counts(self._spec, self._weights))  # the final check covers the fraction
         expected = np.full(self._spec.examples, epoch, np.float32)
         expected[:position] += 1
@@ -239,6 +311,19 @@ def row_history(spec: RunSpec, name: str) -> list[rows.Version]:
     weight = spec.batch_size * (2 if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE else 1)
     sizes = spec.examples, spec.batch_size, spec.epochs, weight
     return rows.history(name, spec.table.rows[name], *sizes)
+
+
+def _would_block(arrival: Future[None]) -> None:
+    raise WouldBlock(asyncio.wrap_future(arrival))
+
+
+def _arrival_of(overlap: Overlap, start: int, stop: int) -> asyncio.Future[Any] | None:
+    """Return what a thread would block on before it may read some weights, if anything."""
+    try:
+        overlap.wait_for_weights(start, stop)
+    except WouldBlock as blocked:
+        return blocked.future
+    return None
 
 
 def _result(examples: int) -> StepResult:

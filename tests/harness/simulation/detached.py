@@ -36,7 +36,7 @@ from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.rows import describe_rows
-from tests.harness.simulation.scenario import generate_scenario
+from tests.harness.simulation.scenario import draw_hosts, generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import ArithmeticTask, RunOutcome
 
@@ -53,6 +53,7 @@ class DetachedScenario:
     spec: RunSpec
     attached: bool
     faults: tuple[tuple[str, float, float], ...]
+    hosts: str = ""
 
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DetachedScenario:
@@ -63,13 +64,14 @@ class DetachedScenario:
             (rng.choice(FAULTS), rng.uniform(0.0, 3.0), rng.choice((0.3, 3.0, 6.0)) * spec.timeout)
             for _ in range(rng.randint(1, 4))
         )
-        return cls(spec, rng.random() < 0.3, faults)
+        return cls(spec, rng.random() < 0.3, faults, draw_hosts(rng, SHARDS))
 
     def __str__(self) -> str:
         table, how = self.spec.table, "attached" if self.attached else "detached"
         faults = (f"{kind} after {at:.2f} for {seconds:.1f} s" for kind, at, seconds in self.faults)
         rows = f", {describe_rows(table)}" * bool(table.rows)
-        return f"{table.consistency} {table.combine} {how}{rows}: {'; '.join(faults)}"
+        hosts = f", hosts {self.hosts}" * bool(self.hosts)
+        return f"{table.consistency} {table.combine} {how}{rows}{hosts}: {'; '.join(faults)}"
 
 
 class CheckedDirectory(MemoryDirectory):
@@ -109,7 +111,9 @@ class CheckedDirectory(MemoryDirectory):
 class DetachedCluster:
     """Shards with storage, and the drivers that they start."""
 
-    def __init__(self, spec: RunSpec, loop: SimulatedLoop, trace: Trace, directory: Path) -> None:
+    def __init__(
+        self, spec: RunSpec, loop: SimulatedLoop, trace: Trace, directory: Path, hosts: str = ""
+    ) -> None:
         self._spec, self._loop, self._directory = spec, loop, directory
         self.cluster = Cluster(
             Fabric(loop, trace),
@@ -118,6 +122,7 @@ class DetachedCluster:
             recovery_timeout=spec.recovery_timeout,
             work=WORK,
             replicas=2,
+            hosts=hosts,
         )
         self.storage = self.cluster.storage = CheckedDirectory(loop, spec.name)
         self.stored = StoredRun(self.storage, spec.name)
@@ -206,7 +211,7 @@ async def run_detached_scenario(
 ) -> None:
     """Submit a run, inject the faults, and check the model that a client downloads."""
     spec = scenario.spec
-    world = DetachedCluster(spec, loop, trace, directory)
+    world = DetachedCluster(spec, loop, trace, directory, scenario.hosts)
     cluster = world.cluster
     with virtual_wall_clock(loop):
         cluster.host.start()

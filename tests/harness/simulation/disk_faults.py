@@ -53,7 +53,7 @@ from paramserver.training.detached.stored import StoredRun, part_of
 from paramserver.training.driver.driver import Driver
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member
-from tests.harness.simulation.detached import DetachedCluster
+from tests.harness.simulation.detached import SHARDS, DetachedCluster
 from tests.harness.simulation.disk import DAMAGE, FaultyDisk
 from tests.harness.simulation.durability import (
     DurableCluster,
@@ -65,6 +65,7 @@ from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.rows import draw_rows
+from tests.harness.simulation.scenario import draw_hosts
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
@@ -105,6 +106,7 @@ class DiskScenario:
     spec: RunSpec
     faults: tuple[DiskFault, ...]
     limits: tuple[tuple[str, int], ...] = LIMITS
+    hosts: str = ""
 
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DiskScenario:
@@ -137,11 +139,13 @@ class DiskScenario:
             faults += [draw(30)] * (rng.random() < 0.3)
             faults.append(DiskFault(rng.choice(KILLS), rng.randint(1, rng.choice((3, 10, 60)))))
             faults += [draw(25)] * (rng.random() < 0.5)  # these hit the restore
-        return cls(subject, rng.choice((1, 1, 2)), spec, tuple(faults))
+        shards, hosts = rng.choice((1, 1, 2)), draw_hosts(rng, SHARDS) * (subject != "table")
+        return cls(subject, shards, spec, tuple(faults), hosts=hosts)
 
     def __str__(self) -> str:
         table = self.spec.table
         details = f" ({table.consistency}{', rows' * bool(table.rows)})" * (self.subject != "table")
+        details += f", hosts {self.hosts}" * bool(self.hosts)
         return f"{self.subject}{details}, {self.shards} shards: {'; '.join(map(str, self.faults))}"
 
 
@@ -429,6 +433,7 @@ class _Run(_Subject):
             recovery_timeout=RECOVERY_TIMEOUT,
             work=WORK,
             replicas=1,
+            hosts=self.scenario.hosts,
         )
         self.cluster.storage = self.storage if self.scenario.subject == "direct run" else None
         self._training: asyncio.Task[RunOutcome] | None = None
@@ -506,7 +511,8 @@ class _DetachedRun(_Run):
     """A run whose drivers the shards start."""
 
     def build(self, trace: Trace) -> None:
-        world = self._world = DetachedCluster(self.scenario.spec, self.loop, trace, self.directory)
+        spec, hosts = self.scenario.spec, self.scenario.hosts
+        world = self._world = DetachedCluster(spec, self.loop, trace, self.directory, hosts)
         self.cluster, self._training = world.cluster, None
         self.cluster.work, self.cluster.members[1].worker, world.interval = WORK, False, INTERVAL
         self.cluster.storage = self.storage

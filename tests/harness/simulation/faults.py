@@ -182,6 +182,11 @@ async def _slow_device(cluster: Cluster, fault: Fault) -> None:
         process.work = cluster.work / member.speed
 
 
+async def _not_finite(cluster: Cluster, fault: Fault) -> None:
+    """Let a worker's device produce NaN, after a part of the gradient has been sent."""
+    cluster.member(fault.target).process.next_gradient_is_nan = True
+
+
 async def _depose(cluster: Cluster, fault: Fault) -> None:
     """End the leader's session or term just before its next map write, or after a delay.
 
@@ -261,3 +266,6 @@ KINDS = tuple(_FAULTS)
 TERMINATE = "terminate"
 """A further kind, for scenarios in which a stopped run is resumed."""
 _FAULTS[TERMINATE] = _terminate
+NOT_FINITE = "not finite"
+"""A further kind, for scenarios with a worker to spare: the run bans the one that it hits."""
+_FAULTS[NOT_FINITE] = _not_finite

@@ -74,6 +74,7 @@ class Process:
         work: Maximum seconds per call in an explicit executor.
         min_work: Minimum seconds per call in an explicit executor.
         traffic: What the process has sent.
+        next_gradient_is_nan: True if its device is going to fail in the middle of a backward pass.
         disk: Maximum seconds per call in the default executor and on the storage threads.
         min_disk: Minimum seconds per such call.
     """
@@ -89,6 +90,9 @@ class Process:
         self.overdue: deque[_Handle] = deque()
         self.busy_until: dict[object, float] = {}
         """The time at which each single-threaded executor becomes idle."""
+        self.blocked: dict[object, asyncio.Future[Any]] = {}
+        """For each such executor, a future that ends with its call that raised `WouldBlock`."""
+        self.next_gradient_is_nan = False
         self.context = copy_context()
         self.context.run(_process.set, self)
 
@@ -228,15 +232,25 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             process.busy_until[executor] = start + duration
         future: asyncio.Future[T] = self.create_future()
         early = start == self._now and self.random.random() < 0.5
-        result = _outcome(func, args) if early else None
+        result = _outcome(func, args) if early and executor not in process.blocked else None
+        unblocked: asyncio.Future[None] | None = None
 
         def finish(result: tuple[T | None, Exception | None] | None) -> None:
+            nonlocal unblocked
+            if unblocked is None and result is None and executor in process.blocked:
+                process.blocked[executor].add_done_callback(lambda _: finish(None))
+                return
             outcome = result or _outcome(func, args)
+            if isinstance(outcome[1], WouldBlock):  # a thread goes on even if its call is cancelled
+                if unblocked is None and executor is not None:
+                    unblocked = process.blocked[executor] = self.create_future()
+                outcome[1].future.add_done_callback(lambda _: finish(None))
+                return
+            if unblocked is not None:
+                process.blocked.pop(executor).set_result(None)
             if future.cancelled():
                 return
-            if isinstance(outcome[1], WouldBlock):
-                outcome[1].future.add_done_callback(lambda _: finish(None))
-            elif isinstance(outcome[1], BaseException):
+            if isinstance(outcome[1], BaseException):
                 future.set_exception(outcome[1])
             else:
                 future.set_result(outcome[0])  # type: ignore[arg-type]

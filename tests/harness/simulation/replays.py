@@ -1,86 +1,137 @@
-"""Checks that the backups of a DiLoCo run are bit-identical to a primary, also if they miscompute."""
+"""Checks that backups store and serve only what a primary has computed, also if they miscompute."""
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from random import Random
 from typing import Any
 from unittest import mock
 
+import numpy as np
+
 from paramserver.base.arrays import Floats
+from paramserver.client.routing import GroupCall
+from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
-from paramserver.shard.replication.messages import SliceBatch
+from paramserver.shard.messages import SliceVersion
+from paramserver.shard.replication.messages import SliceBatch, StepUpdate
 from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
+from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rounds.state import RoundWork
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable
+from paramserver.training.worker.remote_push import RemotePush
 
-FAULT_RATES = 0.0, 0.0, 0.1, 0.1, 1.0
-"""A seed's fraction of the replays that start from a wrong weight or momentum."""
+FAULT_RATES = 0.0, 0.0, 0.0, 0.02, 0.1, 1.0
+"""A seed's fraction of the replays whose result is wrong in the last bit of one element."""
 
 
 class ReplayChecker:
-    """Makes some replays of rounds disagree, and compares every state that a backup stores.
+    """Makes some replays of steps and rounds disagree, and compares every state of a backup.
 
     Args:
         seed: Chooses the replays that disagree.
         fail: Aborts the simulation with a message.
-        events: Counts the rounds by how they were replicated.
+        events: Counts the steps and rounds by how they were replicated.
     """
 
     def __init__(self, seed: int, fail: Callable[[str], None], events: Counter[str]) -> None:
         self._rng, self._fail, self._events = Random(f"replays {seed}"), fail, events
         self._fault_rate = self._rng.choice(FAULT_RATES)
-        self._states: dict[str, set[tuple[int, int, bytes]]] = {}
+        self._states: dict[tuple[str, int, int, int], set[bytes]] = {}
+        """The weights and state that primaries have produced, by table, attempt, slice and update."""
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Observe all rounds and batches."""
-        finish, run, receive = RoundWork.finish, Replay.run, ReplicatedTable.receive
+        """Observe all steps, rounds, batches, and pulls from backups."""
+        finish_round, finish_step = RoundWork.finish, StepWork.finish
+        replay_all, receive, pull = Replicator._replay, ReplicatedTable.receive, RemotePush._pull
 
-        def on_finish(work: RoundWork, job: Job) -> None:
-            finish(work, job)
-            self._states.setdefault(work.table.name, set()).update(
-                (s.index, s.n, _bits([s.weights.array, *s.state])) for s in work._rounds
-            )
+        def on_round(work: RoundWork, job: Job) -> None:
+            finish_round(work, job)
+            self._record(work.table, [*work._rounds])
 
-        def on_run(replay: Replay, *runners: Any) -> bool:
-            old = [array.copy() for array in replay.old]
-            if self._rng.random() < self._fault_rate:
-                self._rng.choice(old)[self._rng.randrange(old[0].size)] += 1
-            result = run(replace(replay, old=old), *runners)
-            self._events["mismatched rounds"] += not result
-            if not result and not self._fault_rate:
-                self._fail(f"a backup of slice {replay.index} could not reproduce a round")
-            return result
+        def on_step(work: StepWork, job: Job) -> None:
+            finish_step(work, job)
+            if work.table.spec.has_dense_steps:
+                self._record(work.table, [change.slice for change in work._changes])
+
+        async def on_replay(replicator: Replicator, request: Any) -> list[tuple[Replay, bool]]:
+            results = await replay_all(replicator, request)
+            for replay, matches in results:
+                kind = "step" if isinstance(replay.source.update, StepUpdate) else "round"
+                self._events[f"mismatched {kind}s"] += not matches
+                if not matches and not self._fault_rate:
+                    self._fail(f"a backup of slice {replay.index} could not reproduce a {kind}")
+            return results
 
         def on_receive(table: ReplicatedTable, batch: SliceBatch, *rest: Any, **more: Any) -> Any:
             is_acked = receive(table, batch, *rest, **more)
-            if table.name in self._states and batch.n:
-                self._check(table, batch)
+            self._check_stored(table, batch)
             return is_acked
 
+        async def on_pull(push: RemotePush, call: GroupCall, *rest: Any) -> list[SliceVersion]:
+            versions = await pull(push, call, *rest)
+            self._events["pulls from a backup" if versions else "failed pulls from a backup"] += 1
+            if versions:
+                self._check_served(push, call)
+            return versions
+
         with (
-            mock.patch.object(RoundWork, "finish", on_finish),
-            mock.patch.object(Replay, "run", on_run),
+            mock.patch.object(RoundWork, "finish", on_round),
+            mock.patch.object(StepWork, "finish", on_step),
+            mock.patch.object(Replay, "_apply_step", self._faulty(Replay._apply_step)),
+            mock.patch.object(Replay, "_apply_round", self._faulty(Replay._apply_round)),
+            mock.patch.object(Replicator, "_replay", on_replay),
             mock.patch.object(ReplicatedTable, "receive", on_receive),
+            mock.patch.object(RemotePush, "_pull", on_pull),
         ):
             yield
 
-    def _check(self, table: ReplicatedTable, batch: SliceBatch) -> None:
-        local = table.slices[batch.slice]
-        state = batch.slice, local.backup.n, _bits(local.backup.arrays)
-        if local.backup.n < batch.n or state not in self._states[table.name]:
+    def _faulty(self, apply: Callable[..., None]) -> Callable[..., None]:
+        def on_apply(replay: Replay, *arguments: Any) -> None:
+            apply(replay, *arguments)
+            if self._rng.random() < self._fault_rate:
+                bits = self._rng.choice(replay.new).view(np.uint32)
+                bits[self._rng.randrange(bits.size)] ^= 1
+
+        return on_apply
+
+    def _record(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        for slice_ in slices:
+            states = self._states.setdefault(
+                (table.name, table.attempt, slice_.index, slice_.n), set()
+            )
+            states.add(_bits([slice_.weights.array, *slice_.state]))
+
+    def _check_stored(self, table: ReplicatedTable, batch: SliceBatch) -> None:
+        local, update = table.slices[batch.slice], batch.update
+        states = self._states.get((table.name, table.attempt, batch.slice, local.backup.n), ())
+        if not states and update is None:
+            return  # initial or restored weights, or a table that has neither steps nor rounds
+        if local.backup.n < batch.n or _bits(local.backup.arrays) not in states:
             self._fail(f"a backup of slice {batch.slice} differs from its primary at {batch.n}")
-        if batch.update is not None:
-            self._events[
-                f"rounds replicated as {'pushes' if batch.update.encoded else 'sums'}"
-            ] += 1
-            self._events["rounds forwarded by a backup"] += local.replica.position.depth > 1
+        kind = "steps" if table.layout.has_steps else "rounds"
+        if update is not None:
+            self._events[f"{kind} replicated as {'pushes' if update.encoded else 'sums'}"] += 1
+            self._events[f"{kind} forwarded by a backup"] += local.replica.position.depth > 1
         elif batch.arrays and batch.prev_index is not None:
-            self._events["rounds replicated in full"] += 1
+            self._events[f"{kind} replicated in full"] += 1
+        if isinstance(update, StepUpdate):
+            self._events["steps replayed with groups"] += bool(update.groups and update.unused)
+            self._events["steps replayed with clipping"] += table.layout.spec.optimizer.clips
+            self._events["pushes handed to a backup"] += any(s.token for s in update.encoded)
+
+    def _check_served(self, push: RemotePush, call: GroupCall) -> None:
+        assert push._into is not None
+        (index,), step = call.group.indices, push._message.step + 1
+        weights = bytes(call.part(push._into.weights))
+        states = self._states.get((push._message.table, call.entry.attempt, index, step), ())
+        if not any(state.startswith(weights) for state in states):
+            self._fail(f"a backup served weights that slice {index} never had at step {step}")
 
 
 def _bits(arrays: Sequence[Floats]) -> bytes:

@@ -41,6 +41,7 @@ from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
 from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
+from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
@@ -69,8 +70,8 @@ class SeedResult:
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
-        events: With ``slow_network``, how often rounds ended in each way, and shadows were lost. With
-            ``faulty_disk``, how often restores ended in each way.
+        events: How often the rare paths were taken, such as each way to replicate a step, to end a
+            round or to end a restore.
     """
 
     seed: int
@@ -102,7 +103,6 @@ def simulate(
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
-    started = time.process_time()
     generate = DetachedScenario.generate if detached else generate_scenario
     scenario = (
         DurableScenario.generate(seed, rows=rows)
@@ -113,6 +113,18 @@ def simulate(
         if slow_network
         else generate(seed, rows=rows)
     )
+    return simulate_scenario(scenario, seed, storage=storage, slow_network=slow_network)
+
+
+def simulate_scenario(
+    scenario: Scenario | DurableScenario | DiskScenario | DetachedScenario,
+    seed: int,
+    *,
+    storage: bool = False,
+    slow_network: bool = False,
+) -> SeedResult:
+    """Simulate a scenario with the interleaving of a seed; see `simulate`."""
+    started = time.process_time()
     loop, trace = SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
@@ -133,8 +145,8 @@ def simulate(
             if scenario.spec.diloco is not None:
                 ledger = Ledger(scenario.spec, loop.violations.append, events)
                 observers.enter_context(ledger.installed())
-                replays = ReplayChecker(seed, loop.violations.append, events)
-                observers.enter_context(replays.installed())
+        observers.enter_context(ReplayChecker(seed, loop.violations.append, events).installed())
+        observers.enter_context(StagingChecker(loop.violations.append, events).installed())
         try:
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
@@ -208,6 +220,7 @@ async def _run_scenario(
         recovery_timeout=spec.recovery_timeout,
         work=scenario.work,
         replicas=scenario.replicas,
+        hosts=scenario.hosts,
         shard_memory=scenario.shard_memory,
     )
     # The library's table must not be restored where its checks expect it to be lost.

@@ -11,9 +11,9 @@ from paramserver.cluster.leader.admission import checkpoint_bytes, table_bytes
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
-from tests.harness.simulation.arithmetic import OVERRIDDEN_RATE
+from tests.harness.simulation.arithmetic import LAYERS, MAX_PAUSE, OVERRIDDEN_RATE
 from tests.harness.simulation.blobs import SimulatedData
-from tests.harness.simulation.faults import KINDS, Fault
+from tests.harness.simulation.faults import KINDS, NOT_FINITE, Fault
 from tests.harness.simulation.neighbors import Neighbor, draw_neighbors
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
 from tests.harness.simulation.rows import describe_rows, draw_limits, draw_rows
@@ -55,6 +55,10 @@ ROWS_RATE = 0.2
 """Fraction of the runs that get sparse tables, unless they have a solver or local steps."""
 SMALL_LIMITS_RATE = 0.4
 """Fraction of the scenarios with sparse tables in which even small transfers take several messages."""
+HOSTS_RATE = 0.6
+"""Fraction of the scenarios whose members are on several hosts."""
+MOMENTUM_RATE = 0.8
+"""Fraction of the BSP runs on several hosts whose optimizer has state, so that backups replay steps."""
 MOVES_DURATION = 1.5
 """Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
@@ -83,6 +87,7 @@ class Scenario:
         speeds: For each member, how many times faster than ``work`` it is; by default 1.
         bandwidth: Bytes per second that a peer can send; None for no limit.
         stops_after: The step after which the user stops the run, and then resumes it.
+        hosts: One letter for the host of each member; by default, all share one.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -102,6 +107,7 @@ class Scenario:
     speeds: tuple[int, ...] = ()
     bandwidth: float | None = None
     stops_after: int | None = None
+    hosts: str = ""
 
     @property
     def is_fault_free(self) -> bool:
@@ -144,6 +150,8 @@ class Scenario:
         work = self.work
         if spec.table.rows:  # each microbatch first lists its ids, and pulls their rows
             messages, work = messages + 2 * rounds, 2 * work
+        if self.hosts:  # the pauses between layers, and a trip to a backup before or after the push
+            messages, work = messages + 4, work * (1 + LAYERS * MAX_PAUSE)
         if self.limits:
             return math.inf
         slow = steps * (messages + forwarded * (replicas - 1)) * self.slow
@@ -151,7 +159,7 @@ class Scenario:
         return STARTUP_TIME + steps * (rounds * work + 0.02) + delays
 
     def __str__(self) -> str:
-        spec = self.spec
+        spec, optimizer = self.spec, self.spec.table.optimizer
         roles = "".join({(1, 1): "b", (1, 0): "s", (0, 1): "w"}[member] for member in self.members)
         return (
             f"{spec.table.consistency} {spec.table.combine} {roles} "
@@ -161,12 +169,15 @@ class Scenario:
             + ("; ".join(map(str, self.faults)) or "no faults")
             + "".join(f"; {name} joins at {at:.2f}" for at, name in self.joins)
             + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
+            + f"; hosts {self.hosts}" * bool(self.hosts)
+            + f"; momentum {optimizer.momentum}" * (optimizer.name == "momentum")
+            + "; clipped" * optimizer.clips
             + "; controlled" * self.controlled
             + f"; stops after step {self.stops_after}" * (self.stops_after is not None)
             + f"; diloco {spec.diloco}" * (spec.diloco is not None)
             + (f"; {spec.table.compression.codec}" if spec.table.compression else "")
             + f"; speeds {self.speeds}, bandwidth {self.bandwidth}" * bool(self.speeds)
-            + "; groups" * (spec.table.optimizer.learning_rate == OVERRIDDEN_RATE)
+            + "; groups" * (optimizer.learning_rate == OVERRIDDEN_RATE)
             + "".join(f"; {neighbor}" for neighbor in self.neighbors)
             + f"; {self.shard_memory} bytes per shard" * bool(self.shard_memory)
             + f"; {describe_rows(spec.table)}" * bool(spec.table.rows)
@@ -182,9 +193,71 @@ def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
     scenario = generate_dense(rng, seed, plain=rows)
     if seed % RESTORE_EVERY == RESTORE_EVERY - 1 and not (scenario.resizes or scenario.neighbors):
         scenario = _with_lost_slices(rng, scenario)
-    if scenario.spec.uses_solver or scenario.spec.mode != "gradient":
+    may_have_rows = not scenario.spec.uses_solver and scenario.spec.mode == "gradient"
+    if may_have_rows and (rng.random() < ROWS_RATE or rows):
+        scenario = with_rows(rng, scenario)
+    return with_hosts(rng, scenario)
+
+
+def draw_hosts(rng: Random, members: int) -> str:
+    """Return one letter for each member's host, or nothing if they all share the driver's host."""
+    if rng.random() >= HOSTS_RATE:
+        return ""
+    hosts = "abcdefghij"[: members if rng.random() < 0.5 else rng.choice((2, 2, 3))]
+    return (hosts * members)[:members]
+
+
+def with_hosts(rng: Random, scenario: Scenario) -> Scenario:
+    """Perhaps spread the members over hosts, where BSP steps are overlapped and replayed."""
+    members, spec = scenario.members, scenario.spec
+    if not (hosts := draw_hosts(rng, len(members))):
         return scenario
-    return with_rows(rng, scenario) if rng.random() < ROWS_RATE or rows else scenario
+    if members[0] == (True, True) and rng.random() < 0.3 and not scenario.resizes:
+        # The worker of the first host becomes a peer of its own.
+        members, hosts = ((True, False), *members[1:], (False, True)), hosts + hosts[0]
+    faults, workers = scenario.faults, [i for i, (_, worker) in enumerate(members) if worker]
+    is_quiet = not (faults or scenario.resizes or scenario.neighbors or scenario.stops_after)
+    if is_quiet and spec.table.has_dense_steps and len(workers) > 1 and rng.random() < 0.5:
+        at, target = rng.uniform(0.1, 0.3 + 3 * scenario.work), f"peer-{rng.choice(workers)}"
+        faults = (Fault(NOT_FINITE, at, 0.0, target, "host"),)
+        members, hosts = (*members, (False, True)), hosts + rng.choice(hosts)
+    runs = [spec, *(neighbor.spec for neighbor in scenario.neighbors)]
+    changed = [_with_state(rng, run) for run in runs]
+    growth = max(
+        _memory_of(new.table, scenario.replicas) - _memory_of(old.table, scenario.replicas)
+        for old, new in zip(runs, changed, strict=True)
+    )
+    return replace(
+        scenario,
+        members=members,
+        hosts=hosts,
+        faults=faults,
+        spec=changed[0],
+        neighbors=tuple(
+            one._replace(spec=new) for one, new in zip(scenario.neighbors, changed[1:], strict=True)
+        ),
+        shard_memory=scenario.shard_memory and scenario.shard_memory + growth,
+    )
+
+
+def _with_state(rng: Random, spec: RunSpec) -> RunSpec:
+    """Give most BSP runs momentum, and some of them clipping; see `Arithmetic` for why it is exact."""
+    table, changes = spec.table, dict[str, object]()
+    if not table.has_dense_steps or rng.random() >= MOMENTUM_RATE:
+        return spec
+    # Groups bring their own momentum, and a codec would round the gradient that cancels it.
+    is_plain = table.optimizer.learning_rate != OVERRIDDEN_RATE and table.compression is None
+    changes.update(name="momentum", momentum=0.5 if is_plain else 0.0)
+    if rng.random() < 0.2:
+        changes.update(clip_norm=1e6)
+    if is_plain and rng.random() < 0.2:
+        changes.update(clip_value=1 / spec.batch_size)
+    table = table.model_copy(update={"optimizer": table.optimizer.model_copy(update=changes)})
+    return spec.model_copy(update={"table": table})
+
+
+def _memory_of(table: TableSpec, replicas: int) -> int:
+    return table_bytes(table, replicas) + checkpoint_bytes(table)
 
 
 def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
@@ -244,8 +317,7 @@ def _with_neighbors(rng: Random, scenario: Scenario) -> Scenario:
     neighbors = draw_neighbors(rng, spec, workers, scenario.work)
     tables = [spec.table, *(neighbor.spec.table for neighbor in neighbors)]
     scarce = rng.random() < 0.3 and not scenario.resizes
-    sizes = (table_bytes(table, scenario.replicas) + checkpoint_bytes(table) for table in tables)
-    memory = max(sizes) if scarce else None
+    memory = max(_memory_of(table, scenario.replicas) for table in tables) if scarce else None
     # An operator may not disable a run's last worker, and which one that is keeps changing.
     return replace(
         scenario,

@@ -34,7 +34,7 @@ from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
 from tests.harness.simulation.controls import RATE_UNIT
 from tests.harness.simulation.faults import TERMINATE, Fault
 from tests.harness.simulation.loop import InvariantViolation
-from tests.harness.simulation.scenario import Scenario, generate_dense, with_rows
+from tests.harness.simulation.scenario import Scenario, generate_dense, with_hosts, with_rows
 from tests.harness.simulation.training import RunOutcome
 
 CODECS: tuple[CodecName, ...] = ("bf16", "int8", "int4", "top_k")
@@ -87,10 +87,10 @@ def generate_slow_network(seed: int) -> Scenario:
     )
     if rng.random() < 0.15 and not scenario.resizes and not scenario.neighbors:
         # Without faults, a stop must be graceful, and must lose and repeat nothing.
-        return replace(
+        scenario = replace(
             scenario, faults=(), lossy=0.0, controlled=False, stops_after=rng.randint(1, 4)
         )
-    return scenario
+    return with_hosts(rng, scenario)
 
 
 def _with_diloco(
