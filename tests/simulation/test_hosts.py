@@ -1,0 +1,159 @@
+"""BSP between hosts, where transfers overlap with the computation, and backups replay the steps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from paramserver.base.wording import suppress_echo
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import Compression, Optimizer, TableSpec
+from paramserver.shard.messages import PushSums, StageSums
+from paramserver.shard.replication.messages import PullBackup, ReplicateSlices
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.runner import unwind
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import SimulatedRun
+
+SLICES, SLICE_BYTES, STEPS, TIMEOUT = 12, 1 << 16, 8, 30.0
+TABLE_BYTES = SLICES * SLICE_BYTES
+ADAM = Optimizer(name="adam", learning_rate=0.1)
+CLIPPED = Optimizer(name="adam", learning_rate=0.1, weight_decay=0.01, clip_norm=0.5)
+FAILOVER = 4.0
+"""Seconds within which the cluster must replace a peer that has fallen silent."""
+
+
+@pytest.fixture(autouse=True)
+def _quiet(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL)
+
+
+@dataclass
+class Trained:
+    """A run's final weights, and the time and each peer's sent bytes at the first push of each step."""
+
+    weights: bytes = b""
+    times: list[float] = field(default_factory=list)
+    sent: list[list[int]] = field(default_factory=list)
+
+    @property
+    def bytes_per_step(self) -> list[float]:
+        return [*np.subtract(self.sent[-1], self.sent[2]) / (len(self.sent) - 3)]
+
+
+def train(
+    hosts: str,
+    optimizer: Optimizer = ADAM,
+    *,
+    compression: Compression | None = None,
+    separate: bool = False,
+    on_request: Callable[[Cluster, object, int], None] = lambda *_: None,
+) -> Trained:
+    """Train with a shard and a worker on each of ``hosts``, which are one peer unless ``separate``.
+
+    ``on_request`` is called in the process that receives a request, with the number of steps begun.
+    """
+    count, loop, trained = len(hosts), SimulatedLoop(0), Trained()
+    table = TableSpec(
+        size=TABLE_BYTES // 4,
+        consistency="bsp",
+        microbatches=count,
+        optimizer=optimizer,
+        compression=compression,
+        min_slice_bytes=SLICE_BYTES,
+    )
+    spec = RunSpec(
+        name="run",
+        table=table,
+        batch_size=12,
+        examples=12 * STEPS,
+        epochs=1,
+        min_workers=count,
+        min_shards=count,
+        timeout=TIMEOUT,
+    )
+    cluster = Cluster(
+        Fabric(loop, Trace()),
+        [(True, False)] * count + [(False, True)] * count if separate else [(True, True)] * count,
+        timeout=TIMEOUT,
+        recovery_timeout=spec.recovery_timeout,
+        work=0.01,
+        replicas=2,
+        hosts=hosts * 2,
+    )
+
+    def observe(request: object) -> None:
+        if isinstance(request, PushSums) and request.step == len(trained.times):
+            trained.times.append(loop.time())
+            trained.sent.append([member.process.traffic.bytes for member in cluster.members])
+        on_request(cluster, request, len(trained.times))
+
+    async def run(directory: Path) -> None:
+        cluster.host.start()
+        driver = SimulatedRun(await cluster.host.running(), spec, directory, interval=1000.0)
+        for member in cluster.members:
+            member.start()
+        outcome = await loop.create_task(driver.run(), context=cluster.host.process.context.copy())
+        assert (outcome.state["status"], outcome.spec.attempt) == ("done", 1)
+        trained.weights = outcome.weights.tobytes()
+
+    cluster.fabric.request_hooks.append(observe)
+    random.seed(0)
+    with tempfile.TemporaryDirectory() as directory, suppress_echo():
+        try:
+            loop.run_until_complete(asyncio.wait_for(run(Path(directory)), 10 * TIMEOUT))
+        finally:
+            unwind(loop)
+            loop.close()
+    return trained
+
+
+@cache
+def weights_on_one_host(optimizer: Optimizer) -> bytes:
+    return train("aa", optimizer).weights
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "abcd"])
+def test_each_host_sends_as_much_as_in_ring_all_reduce(hosts: str) -> None:
+    ring = 2 * TABLE_BYTES * (len(hosts) - 1) / len(hosts)
+    assert train(hosts).bytes_per_step == pytest.approx([ring] * len(hosts), rel=0.03)
+
+
+def test_compressed_pushes_cross_the_link_once_in_each_direction() -> None:
+    """Each of two hosts sends half of its push to the other's primaries, and half to its backups."""
+    sent = train("ab", compression=Compression(codec="int8")).bytes_per_step
+    assert sent == pytest.approx([TABLE_BYTES / 4] * 2, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("request_type", "optimizer"),
+    [
+        (StageSums, CLIPPED),
+        (PullBackup, CLIPPED),
+        pytest.param(PushSums, ADAM, marks=pytest.mark.system),
+        pytest.param(ReplicateSlices, ADAM, marks=pytest.mark.system),
+    ],
+)
+def test_a_shard_that_falls_silent_costs_neither_a_timeout_nor_a_bit_of_the_result(
+    request_type: type, optimizer: Optimizer
+) -> None:
+    def crash(cluster: Cluster, request: object, steps: int) -> None:
+        shard = cluster.members[1]
+        is_due = steps > 3 and isinstance(request, request_type) and not shard.down
+        if is_due and cluster.fabric.loop.running() is shard.process:
+            shard.crash(silently=True)
+
+    trained = train("ab", optimizer, separate=True, on_request=crash)
+    assert 1.0 < np.diff(trained.times).max() < FAILOVER
+    assert trained.weights == weights_on_one_host(optimizer)
