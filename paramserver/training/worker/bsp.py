@@ -427,7 +427,8 @@ class BspTrainer(Trainer):
             if overlapped is not None and self.thread.overlaps and not self._to_compute:
                 overlap = overlap or Overlap(self.table, has_weights=True)
                 summands = [
-                    [self._sums[s].values] if s in self._sums else [out, *lefts] for s in pushed
+                    [self._sums[s].values] if s in self._sums else [out, *lefts]
+                    for s in sorted(pushed, key=lambda span: span.start)  # as the push lists them
                 ]
                 await stack.enter_async_context(overlap.staging(step, summands, overlapped.staged))
             result, rows, seconds = await (

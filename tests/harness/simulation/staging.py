@@ -48,7 +48,8 @@ class StagingChecker:
         async def on_push(table: WorkerTable, sums: list[PartialSum], **more: Any) -> StepOutcome:
             if (overlapped := more.get("overlapped")) is not None and overlapped.staged:
                 pushes = self._pushed.setdefault((table.name, *table.me, more["step"]), [])
-                pushes.append(np.stack([one.values for one in sums]))
+                ordered = sorted(sums, key=lambda one: one.microbatches.start)
+                pushes.append(np.stack([one.values for one in ordered]))
             return await push(table, sums, **more)
 
         def on_accept(
