@@ -6,10 +6,11 @@ sent concurrently. A failed request is retried at whichever peers the newest clu
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from paramserver.base import Floats, gather_or_cancel, join_first
 from paramserver.client.retry import Deadline, RetryState
@@ -236,6 +237,32 @@ class Router:
             raise NotReady(
                 f"the cluster map with the new primaries of table {self.table!r} has not arrived yet"
             )
+
+    async def unless(
+        self, is_outdated: Callable[[TableEntry], bool], work: Coroutine[Any, Any, T]
+    ) -> T | None:
+        """Await ``work``, but cancel it and return None once the table's entry ``is_outdated``."""
+        view, scope = self.source.view, asyncio.timeout(None)
+
+        def check() -> None:
+            entry = view.map.tables.get(self.table)
+            if (
+                entry
+                and entry.attempt == self.attempt
+                and scope.when() is None
+                and is_outdated(entry)
+            ):
+                scope.reschedule(asyncio.get_running_loop().time())
+
+        unsubscribe = view.changes.subscribe(check)
+        try:
+            async with scope:
+                check()
+                return await work
+        except TimeoutError:
+            return None
+        finally:
+            unsubscribe()
 
     async def send_to_all(
         self,

@@ -6,6 +6,7 @@ collects the slices' sums of squares, and sends the norm back in a second reques
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -15,6 +16,7 @@ from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
+from paramserver.cluster import TableEntry
 from paramserver.config import MAX_UNUSED_RANGES, Groups, Ranges, Rows, global_norm, overlapping
 from paramserver.errors import DeadlineExceeded
 from paramserver.shard import Encoded
@@ -148,14 +150,18 @@ class StepPush:
         """
         self._bounded, message = bounded, self._message
         while True:
-            try:
-                return await self._send_once()
-            except _ReplyOutdated:
-                self._message = message
+            self._provisional.clear()
+            with contextlib.suppress(_ReplyOutdated):
+                if outcome := await self._router.unless(self._is_outdated, self._send_once()):
+                    return outcome
+            self._message = message
+
+    def _is_outdated(self, entry: TableEntry) -> bool:
+        """Return True if another worker may be waiting for these sums at a new primary."""
+        return any(entry.chain_versions[i] != known for i, known in self._provisional.items())
 
     async def _send_once(self) -> StepOutcome:
         self._open = set(range(len(self._squares)))
-        self._provisional.clear()
         self._committed.clear()
         if self._into is not None:
             self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
@@ -197,13 +203,11 @@ class StepPush:
                     f"after {self._router.timeout:g} s: push microbatch {first} again"
                 )
             call.raise_if_moved()
-            newest = self._router.entry
-            # The worker that this slice waits for may itself wait for our sums at a new primary.
-            if any(newest.chain_versions[i] != known for i, known in self._provisional.items()):
-                raise _ReplyOutdated
         self._held = held
         if reply.committed <= self._message.step:
             self._provisional.update(refs)
+            if (newest := self._router.entry) is not call.entry and self._is_outdated(newest):
+                raise _ReplyOutdated  # the new map has overtaken the reply
         for index, square in zip(group.indices, reply.squares, strict=False):
             self._squares[index] = square
         if reply.closed:

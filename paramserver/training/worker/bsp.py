@@ -16,8 +16,8 @@ uphold it:
   first step that it does not know to be committed (`train`).
 - If the next push is called off, because the plan changes or the worker leaves, nothing would reveal
   an undone step. The worker then goes back in the same way, and repeats its pushes (`_next_window`).
-- If the early reply had no usable weights, the worker pulls them first. If that pull times out, the
-  worker goes back too (`_pull`).
+- If the early reply had no usable weights, the worker pulls them first. If a chain changes meanwhile,
+  or if that pull times out, the worker goes back too (`_pull`).
 
 For example, a table has slice 0 on shard A with backup B, and slice 1 on shard C. A worker pushes step
 7, and both primaries reply early, with the weights of step 8 and the news that the steps before 7 are
@@ -121,6 +121,7 @@ class BspTrainer(Trainer):
         self._ahead: _Ahead | None = None
         self._overlapped: Overlapped | None = None  # of the push that is being prepared
         self._partly_pulled = -1  # the step of which the back buffer has some slices
+        self._provisional = -1, 0  # the step after an early reply, and the push's chain version
         self._waiting: asyncio.Timeout | None = None
         self._pushing = self._leaving = False
         self.error: str | None = None
@@ -368,8 +369,13 @@ class BspTrainer(Trainer):
             approximate=True,
             slices=np.flatnonzero(buffer.steps != step).tolist() if is_partial else None,
         )
+        (after, version), self._provisional = self._provisional, (-1, 0)
+        may_be_undone = after == step and self._committed < step
+        pulling = self.table.router.unless(
+            lambda entry: may_be_undone and entry.chain_version != version, pull
+        )
         try:
-            if not await self._unless_interrupted(pull):
+            if not await self._unless_interrupted(pulling):
                 # A failover may have undone an earlier step that had an early reply. These weights
                 # then never come, and no push reveals why.
                 if not self.spec.uses_solver:
@@ -525,6 +531,7 @@ class BspTrainer(Trainer):
         early = bool(self._ranges(step + 1)) and not self._leaving
         if early:
             self._last_early = max(self._last_early, step)
+            self._provisional = step + 1, self.table.router.entry.chain_version
         is_compressed, overlapped = self.spec.table.compression is not None, self._overlapped
         pulls = self.spec.uses_solver or (is_compressed and overlapped is None)
         into = None if pulls else self.prefetcher.back_buffer()

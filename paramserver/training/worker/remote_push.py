@@ -103,6 +103,7 @@ class RemotePush(StepPush):
             message = replace(
                 message, handed=await self._hand_over(ref.slice, message.step, body, near)
             )
+        call.raise_if_moved()  # a peer that was removed meanwhile would not answer until the timeout
         try:
             reply = await super()._request(call, message)
         except NotStaged:
@@ -121,6 +122,8 @@ class RemotePush(StepPush):
         """Pull a slice's next weights from a backup; return their version, or nothing on failure."""
         assert self._into is not None
         router, message = self._router, self._message
+        if router.entry.chain_versions[ref.slice] != ref.chain_version:  # it may have been removed
+            return []
         try:
             reply = await router.pool.request(
                 backup.address,
