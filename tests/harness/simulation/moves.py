@@ -197,12 +197,18 @@ class Library:
         for chain in chains:
             primaries[chain.members[0].id] += chain.slices
             held.update({member.id: chain.slices for member in chain.members})
+        # Chains span as many hosts as they can, so only shards of one host must hold equal shares.
+        hosts: dict[str, list[int]] = {}
+        for shard in shards:
+            host = self._cluster.config_of(shard.name).cluster.host
+            hosts.setdefault(host, []).append(held[shard])
+        shares = [*hosts.values()] if len(hosts) < len(shards) else [[*held.values()]]
         if (
             any(c.in_transition or len(c.members) != min(c.replicas, len(shards)) for c in chains)
             or len(held) > len(shards)
             or not held.keys().isdisjoint(self._drained)
             or max(primaries.values()) - min(primaries.values()) > 1
-            or max(held.values()) - min(held.values()) > 2
+            or any(max(counts) - min(counts) > 2 for counts in shares)
         ):
             return "; ".join(map(_describe, chains))
         return None
