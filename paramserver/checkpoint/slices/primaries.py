@@ -22,7 +22,7 @@ from paramserver.checkpoint.messages import (
 from paramserver.checkpoint.slices.relay import follow_transfer
 from paramserver.client import find_table
 from paramserver.cluster import ClusterMap, Member
-from paramserver.errors import BadMessage, ParamserverError
+from paramserver.errors import BadMessage, Moved, ParamserverError, UnknownTable
 from paramserver.rpc import ConnectionPool
 from paramserver.shard.messages import SliceRef
 
@@ -94,12 +94,15 @@ class Primaries:
         """
 
         async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, tuple[int, int]]:
-            reply = await self._pool.request(
-                primary.address,
-                PinSlices(self._name, checkpoint, refs, leaving, catch_up, target, export),
-                timeout=self._timeout,
-                attempt=self.entry.attempt,
-            )
+            try:
+                reply = await self._pool.request(
+                    primary.address,
+                    PinSlices(self._name, checkpoint, refs, leaving, catch_up, target, export),
+                    timeout=self._timeout,
+                    attempt=self.entry.attempt,
+                )
+            except UnknownTable as error:  # its last slice has left, or its first is yet to come
+                raise Moved(f"{primary.name}: {error}") from None
             return dict(zip((ref.slice for ref in refs), reply.versions, strict=True))
 
         return _in_order(await gather_or_cancel(itertools.starmap(pin, self._slices.items())))
