@@ -192,12 +192,18 @@ class FakeShard:
         microbatches: int | None = None,
         slices: list[Slice] | None = None,
         groups: Groups = (),
+        encoded: memoryview | None = None,
+        worker: PeerId = A,
+        **fields: Any,
     ) -> AcceptedSums:
-        """Push sums in a body that is overwritten with NaN once the shard releases it."""
+        """Push sums in a body that is overwritten with NaN once the shard releases it.
+
+        ``encoded`` is the compressed form of that body, and ``fields`` are further fields of the push.
+        """
         to = self.slices if slices is None else slices
         message = PushSums(
             "t",
-            *A,
+            *worker,
             step,
             microbatches or self.table.spec.microbatches,
             [
@@ -207,11 +213,13 @@ class FakeShard:
             [SliceRef(slice_.index, 7) for slice_ in to],
             wait=1.0,
             groups=groups,
+            **fields,
         )
         values = np.concatenate([partial.values for partial in sums])
         body = HeldBody(self.bodies, values.nbytes, lambda: values.fill(np.nan))
         try:
-            new = accept_sums(self.table, message, to, values, euclidean_norm(values), body)
+            norm = euclidean_norm(values)
+            new = accept_sums(self.table, message, to, values, norm, body, (), encoded)
         finally:
             body.release()
         work = AcceptedSums(self.table, new, self.bodies)

@@ -23,6 +23,11 @@ from paramserver.base import Floats, PeerId
 from paramserver.cluster import TableEntry
 from paramserver.shard.memory import Recycler
 
+MIN_CHARGE = 256
+"""A body counts as at least this many elements, which covers the memory of its bookkeeping."""
+MAX_SIZES = 8
+"""The number of different body sizes whose memory is kept for reuse."""
+
 
 class _Staged(NamedTuple):
     step: int
@@ -38,10 +43,11 @@ class Staging:
 
     def __init__(self, entry: TableEntry) -> None:
         self.attempt = entry.attempt
-        self._room = 2 * entry.spec.size
+        self._room = 2 * max(entry.spec.size, MIN_CHARGE)
         self._step = 0
         self._bodies: dict[tuple[int, PeerId, int], _Staged] = {}
         self._copies = Recycler(math.inf)
+        self._sizes: set[int] = set()
 
     def put(self, index: int, worker: PeerId, step: int, token: int, body: Floats) -> bool:
         """Store a copy of a worker's sums for slice ``index``; return False if there is no room.
@@ -58,10 +64,13 @@ class Staging:
         self._step = step
         for key in (*outdated, (index, worker, step)):
             self._remove(key)
-        if not 0 < body.size <= self._room:
+        if not body.size or max(body.size, MIN_CHARGE) > self._room:
             return False
+        self._sizes.add(body.size)
+        if len(self._sizes) > MAX_SIZES:  # the sizes change with the workers' assignments
+            self._copies, self._sizes = Recycler(math.inf), {body.size}
         self._bodies[index, worker, step] = _Staged(step, token, self._copies.copy(body))
-        self._room -= body.size
+        self._room -= max(body.size, MIN_CHARGE)
         return True
 
     def take(self, index: int, worker: PeerId, step: int, token: int) -> Floats | None:
@@ -71,5 +80,5 @@ class Staging:
 
     def _remove(self, key: tuple[int, PeerId, int]) -> _Staged | None:
         if (staged := self._bodies.pop(key, None)) is not None:
-            self._room += staged.body.size
+            self._room += max(staged.body.size, MIN_CHARGE)
         return staged

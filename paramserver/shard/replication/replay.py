@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver.base import Floats, PeerId, Span
-from paramserver.config import children
+from paramserver.config import check_groups, check_unused, children
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.staging import Staging
 from paramserver.shard.dense.update_ops import Change, update_ops
@@ -71,8 +71,16 @@ def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | Roun
         or (not is_step and len(update.encoded) not in (0, pushes_of(update)))
     ):
         raise BadMessage(f"the update in a batch for slice {index} does not match the batch")
+    size = table.bounds[index + 1] - table.bounds[index]
+    if isinstance(update, StepUpdate):
+        try:  # overlapping groups would multiply the work of the replay
+            check_unused(update.unused, size)
+            if update.groups:
+                check_groups(update.groups, 0, 0)
+        except ValueError as error:
+            raise BadMessage(f"the step in a batch for slice {index}: {error}") from None
     if table.codec is None or not update.encoded:
-        return table.bounds[index + 1] - table.bounds[index]
+        return size
     included = [push for push in update.encoded if isinstance(push, int) or not push.token]
     return len(included) * table.codec.sizes[index] // 4
 
