@@ -108,6 +108,14 @@ groups:
           summary: The link of shard {{ $labels.peer }} holds training back.
           description: Restart it with a `cluster.placement_group` of its own.
 
+      - alert: ParamserverReplayMismatch
+        expr: max by (job, peer) (paramserver_health_problems{kind="replay_mismatch"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Shard {{ $labels.peer }} cannot reproduce the updates of its primaries.
+          description: Replication to it falls back to the full state. Check its hardware and its versions.
+
       - alert: ParamserverRunCheckpointOld
         expr: max by (job, run) (paramserver_run_checkpoint_age_seconds) > 3600
         labels: { severity: warning }

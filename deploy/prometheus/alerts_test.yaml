@@ -70,7 +70,17 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
+        values: 0x19 1x20
     alert_rule_test:
+      - { eval_time: 29m, alertname: ParamserverReplayMismatch }
+      - eval_time: 30m
+        alertname: ParamserverReplayMismatch
+        exp_alerts:
+          - exp_labels: { job: lab, peer: b, severity: warning }
+            exp_annotations:
+              summary: "Shard b cannot reproduce the updates of its primaries."
+              description: "Replication to it falls back to the full state. Check its hardware and its versions."
       - { eval_time: 29m, alertname: ParamserverSlowLink }
       - eval_time: 30m
         alertname: ParamserverSlowLink

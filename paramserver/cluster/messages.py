@@ -80,6 +80,7 @@ ProblemKind = Literal[
     "peer_unreachable",
     "checkpoint_failed",
     "slow_link",
+    "replay_mismatch",
 ]
 
 PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)

@@ -376,6 +376,8 @@ class Peer:
         self.requests.add(collect_handlers(self._drain))
         yield self._drain.serve()
         yield from (one.run() for one in (self._applier, self._replicator) if one is not None)
+        if self._replicator is not None:
+            self.health.sources.append(self._replicator.problems)
         if self._checkpoints is not None:
             self.requests.add(collect_handlers(maps))
             self.health.sources.append(self._checkpoints.problems)

@@ -88,6 +88,8 @@ class Cluster:
     host: Peer
     peers: list[Peer] = field(default_factory=list)
     roles: dict[str, WorkerRole] = field(default_factory=dict)
+    lives: dict[Peer, contextlib.AsyncExitStack] = field(default_factory=dict)
+    """Closing a peer's stack stops it, without draining it."""
 
     async def train(
         self,
@@ -151,6 +153,7 @@ async def cluster(
     zookeeper: str | None = None,
     before: Callable[[Peer], Awaitable[None]] | None = None,
     replicas: int = 1,
+    hosts: int = 1,
 ) -> AsyncIterator[Cluster]:
     """Run a cluster for the duration of the context.
 
@@ -164,6 +167,7 @@ async def cluster(
         zookeeper: The ZooKeeper address, or None for the host's embedded coordinator.
         before: Awaited with the host before any other peer starts.
         replicas: Target number of replicas per slice.
+        hosts: The number of loopback addresses that the peers take in turn; each counts as a host.
     """
     store = ZooKeeperConfig(address=zookeeper)
     config = PeerConfig(cluster=ClusterConfig(timeout=timeout, zookeeper=store, replicas=replicas))
@@ -181,8 +185,9 @@ async def cluster(
             role = worker_role(device, wrap=(wrap or {}).get(name)) if worker else None
             if role is not None:
                 running.roles[name] = role
+            own = config.cluster.model_copy(update={"host": f"127.0.0.{1 + index % hosts}"})
             peer = Peer(
-                config,
+                config if hosts == 1 else PeerConfig(cluster=own),
                 new_identity(name),
                 SECRET,
                 shard=shard,
@@ -190,7 +195,8 @@ async def cluster(
                 join=host.address if zookeeper is None else None,
                 open_optimizer_device=engine,
             )
-            await stack.enter_async_context(peer.running())
+            running.lives[peer] = await stack.enter_async_context(contextlib.AsyncExitStack())
+            await running.lives[peer].enter_async_context(peer.running())
             running.peers.append(peer)
         yield running
 

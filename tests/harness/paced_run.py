@@ -52,6 +52,8 @@ class Push(NamedTuple):
 class Weights:
     """Stands in for a `PulledTable`."""
 
+    weights = None
+
     step: int = -1
     committed: int = 0
 
@@ -67,6 +69,8 @@ class Shards:
         ends: Seconds from the start of the run to the commit of each step.
         undo: A step that a failover undoes once, right after its early replies.
     """
+
+    crosses_hosts = False
 
     undo: int | None = None
     pushes: list[Push] = field(default_factory=list)
@@ -85,6 +89,7 @@ class Shards:
         early: bool,
         learning_rate: float | None,
         groups: object,
+        overlapped: None,
     ) -> StepOutcome:
         now = virtual_loop().time
         started, subtrees = now(), [item.microbatches for item in sums]
@@ -144,7 +149,7 @@ class Device:
     def compute(self) -> Device:
         return self
 
-    def back_buffer(self) -> Weights:
+    def back_buffer(self, *, clear: bool = True) -> Weights:
         return Weights()
 
     def swap(self, step: int) -> None:

@@ -98,12 +98,12 @@ REPLICATION: tuple[MetricSpec[dict[str, int]], ...] = (
     ),
     MetricSpec(
         "replication_replayed_updates_total",
-        "DiLoCo rounds of a slice that this peer computed as a backup.",
+        "BSP steps and DiLoCo rounds that this peer replayed as a backup, counted per slice.",
         "replayed_updates",
     ),
     MetricSpec(
         "replication_mismatched_updates_total",
-        "Replayed rounds that differed from the primary's, and were then received in full.",
+        "Replayed updates whose result differed from the primary's, and was discarded.",
         "mismatched_updates",
     ),
 )

@@ -65,7 +65,7 @@ class ReplicatedTable:
         self.remote: set[PeerId] = set()
         """The peers on other hosts. Within a host, copying a step's result is cheaper than a replay."""
         self.mismatched: set[PeerId] = set()
-        """The successors that have failed to reproduce a step, and are sent results from then on."""
+        """The successors that have failed to reproduce an update. They replay no further BSP steps."""
 
     def __repr__(self) -> str:
         return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"

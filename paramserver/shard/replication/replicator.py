@@ -31,6 +31,7 @@ from paramserver.cluster import (
     ReplicationSender,
     positions_of,
 )
+from paramserver.cluster.messages import Problem
 from paramserver.errors import (
     NotReady,
     OutOfMemory,
@@ -193,7 +194,7 @@ class Replicator:
                     name, entry, self._on_change, self._clock, self._store.memory
                 )
             replicated.remote = remote if entry.spec.has_dense_steps else set()
-            replicated.mismatched &= remote
+            replicated.mismatched &= {member.id for member in cluster_map.members}
             table = self._store.tables.get(name)
             if table is not None:
                 table.replication = replicated
@@ -202,6 +203,20 @@ class Replicator:
             del self._tables[name]
             self._monitor.forget(ChainOwner("table", name))
         self._applier.published.notify()
+
+    def problems(self) -> list[Problem]:
+        """Return a problem for each successor that has failed to reproduce an update of a table."""
+        return [
+            Problem(
+                kind="replay_mismatch",
+                message=f"shard {successor.name}: it computed another result for an update of table "
+                f"{name} than the primary; replication to it falls back to the full state, which "
+                "takes more bandwidth",
+                peers=[successor.name],
+            )
+            for name, replicated in self._tables.items()
+            for successor in sorted(replicated.mismatched)
+        ]
 
     # Sending
 

@@ -28,13 +28,16 @@ from paramserver.errors import (
     BadMessage,
     ConnectionLost,
     Evicted,
+    Moved,
     NonFinite,
     NotReady,
+    NotStaged,
     OutOfMemory,
     ParamserverError,
     Quarantined,
     Rejected,
     StaleSequence,
+    UnknownTable,
     UserError,
     WrongAttempt,
 )
@@ -46,7 +49,9 @@ from paramserver.shard.messages import (
     Pull,
     Push,
     PushSums,
+    StageSums,
 )
+from paramserver.shard.replication.messages import PullBackup
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import SECRET, cluster
 
@@ -196,9 +201,9 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
         (rig.push(worker="w" * 1000), ONE),
         (rig.push(), ONE[:-1]),
         (rig.push(), np.inf * ONE),
-        (PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [])], slices, 1.0), ONE),
-        (PushSums("t", "w", 5, 0, 1, [(-1, 0, 1, None, [])], slices, 1.0), ONE),
-        (PushSums("t", "w", 5, 0, 1, [(0, 1, -1, None, [])], slices, 1.0), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [], [])], slices, 1.0), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(-1, 0, 1, None, [], [])], slices, 1.0), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(0, 1, -1, None, [], [])], slices, 1.0), ONE),
         (Initialize("t", [slices[0]] * len(slices)), ONE),
         (Pull("t", [slices[0]] * 2, None), ONE[:0]),
         (Pull("t", slices, 3), ONE[:0]),
@@ -308,3 +313,42 @@ async def test_push_is_not_retried_after_its_dedup_record_expired(
     monkeypatch.undo()
     await table.push(ONE)
     assert (await table.pull() == -3).all()
+
+
+async def test_invalid_staging_ends_only_its_request(rig: Rig) -> None:
+    table = await rig.client.create_table(
+        "t", 0 * ONE, optimizer=PLAIN, microbatches=1, min_slice_bytes=MIN_SLICE_BYTES
+    )
+    (first, *_), part = rig.slices(), ONE[: table.router.entry.spec.bounds[1]]
+    stage = StageSums("t", "w", 5, 0, 0, 1)
+    push: Any = PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [], [])], [first], 0.0, staged=1)
+    assert not (await rig.send(replace(stage, table="other"), part)).stored
+    assert not (await rig.send(stage, part, attempt_offset=1)).stored
+    assert not (await rig.send(stage, ONE, ONE, ONE)).stored
+    attempts: list[tuple[Floats, Any, type[Exception]]] = [
+        (part, replace(push, staged=2), NotStaged),
+        (part, replace(push, incarnation=6), NotStaged),
+        (part, replace(push, slices=[]), BadMessage),
+        (part, replace(push, slices=rig.slices()), BadMessage),
+        (part, replace(push, subtrees=[]), BadMessage),
+        (part, replace(push, encoded=True), BadMessage),
+        (part[1:], push, BadMessage),
+        (np.nan * part, push, NonFinite),
+        (part, replace(stage, token=-1), BadMessage),
+        (part, PullBackup("t", first, 0, 0.0), Moved),
+        (part, PullBackup("t", (1 << 40, 0), 0, 0.0), Moved),
+        (part, PullBackup("t", (-1, 0), 0, 0.0), BadMessage),
+        (part, PullBackup("t", first, 0, math.nan), BadMessage),
+        (part, PullBackup("other", first, 0, 0.0), UnknownTable),
+    ]
+    for body, message, error in attempts:
+        assert (await rig.send(stage, body)).stored
+        with pytest.raises(error):
+            await rig.send(message)
+        assert rig.held == 0, message
+    with pytest.raises(BadMessage, match="multiple of 4"):
+        await rig.send(stage, np.zeros(3, np.uint8))
+    assert (await table.pull() == 0).all()
+    assert (await rig.send(stage, part)).stored
+    assert (await rig.send(replace(push, wait=3.0))).closed
+    assert rig.shard.store.table("t").slices[0].weights.array.tolist() == (-part).tolist()

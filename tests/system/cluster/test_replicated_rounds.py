@@ -89,7 +89,7 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
 
         with monkeypatch.context() as patch:
             run = Replay.run
-            patch.setattr(Replay, "run", lambda own: run(replace(own, old=own.old[::-1])))
+            patch.setattr(Replay, "run", lambda own, *on: run(replace(own, old=own.old[::-1]), *on))
             assert await merge() == update + links * full
         assert counted(shards, "mismatched_updates") == spec.slices
         assert await merge() == links * update

@@ -16,6 +16,7 @@ const KIND_LABELS = {
   peer_unreachable: "Unreachable",
   checkpoint_failed: "Checkpoint failed",
   slow_link: "Slow link",
+  replay_mismatch: "Replay mismatch",
 };
 
 export function renderHealth(status) {

@@ -7,7 +7,13 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.cluster.leader.placement import BACKUP_FANOUT, assign, place
+from paramserver.cluster.leader.placement import (
+    BACKUP_FANOUT,
+    MAX_STRIPES,
+    assign,
+    interleave,
+    place,
+)
 
 
 @given(st.integers(1, 500), st.integers(1, 40))
@@ -42,3 +48,21 @@ def test_backups_of_a_primary_are_spread_over_several_shards() -> None:
         shares[backup] += count if primary == 0 else 0
     assert sorted(+shares) == [1, 2, 3]
     assert {*(+shares).values()} == {120 // BACKUP_FANOUT}
+
+
+@given(st.integers(1, 500), st.integers(1, 40), st.integers(1, 3))
+def test_interleaving_keeps_the_chains_and_bounds_the_map(
+    slices: int, shards: int, replicas: int
+) -> None:
+    placed = place(slices, [str(shard) for shard in range(shards)], replicas)
+    before, after = (
+        [chain for count, chain in layout for _ in range(count)]
+        for layout in (placed, interleave(placed))
+    )
+    assert sorted(after) == sorted(before)
+    assert len(interleave(placed)) <= MAX_STRIPES + len(placed)
+
+
+def test_interleaved_primaries_take_turns() -> None:
+    layout = interleave(place(12, "xyz", 2))
+    assert [(count, chain[0]) for count, chain in layout] == [(1, 0), (1, 1), (1, 2)] * 4
