@@ -53,20 +53,25 @@ class Backoff:
 
 
 class Notifier:
-    """A condition variable without a lock, which also supports synchronous callbacks."""
+    """A condition variable without a lock, which also supports synchronous callbacks.
+
+    A waiter and a notification may each name a topic, such as a table. If both do, and the topics
+    differ, the waiter is not woken.
+    """
 
     def __init__(self) -> None:
-        self._waiters: dict[asyncio.Future[None], None] = {}  # an ordered set
+        self._waiters: dict[asyncio.Future[None], str | None] = {}  # their topics
         self._subscribers: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
         return f"<Notifier, {len(self._waiters)} waiters, {len(self._subscribers)} subscribers>"
 
-    def notify(self) -> None:
-        """Wake all waiters in FIFO order, and call all subscribers."""
-        for waiter in self._waiters:
-            _wake(waiter)
-        self._waiters.clear()
+    def notify(self, topic: str | None = None) -> None:
+        """Wake the waiters for ``topic``, or all, in FIFO order, and call all subscribers."""
+        for waiter, awaited in tuple(self._waiters.items()):
+            if topic is None or awaited is None or awaited == topic:
+                del self._waiters[waiter]
+                _wake(waiter)
         for subscriber in tuple(self._subscribers):
             subscriber()
 
@@ -80,8 +85,10 @@ class Notifier:
 
         return unsubscribe
 
-    async def until(self, predicate: Callable[[], bool], seconds: float) -> bool:
-        """Wait at most ``seconds`` for ``predicate()``, rechecking it on every `notify`.
+    async def until(
+        self, predicate: Callable[[], bool], seconds: float, topic: str | None = None
+    ) -> bool:
+        """Wait at most ``seconds`` for ``predicate()``, rechecking it on every `notify` of ``topic``.
 
         Returns:
             True if the predicate holds, False on timeout.
@@ -92,7 +99,7 @@ class Notifier:
         deadline = loop.time() + seconds
         while loop.time() < deadline:
             waiter: asyncio.Future[None] = loop.create_future()
-            self._waiters[waiter] = None
+            self._waiters[waiter] = topic
             timer = loop.call_at(deadline, _wake, waiter)
             try:
                 await waiter

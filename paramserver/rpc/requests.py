@@ -103,6 +103,7 @@ class Request(Generic[M_co]):
         changes: Notifier,
         timeout: float,
         transferred: Callable[[], int],
+        topic: str | None = None,
     ) -> bool:
         """Wait for a condition that depends on a transfer, and relay its progress to the requester.
 
@@ -111,6 +112,7 @@ class Request(Generic[M_co]):
             changes: Notified when ``predicate`` or ``transferred`` may have changed.
             timeout: Seconds to wait without progress.
             transferred: Returns a running count of transferred bytes.
+            topic: See `Notifier`.
 
         Returns:
             True if the condition holds, False on timeout.
@@ -120,7 +122,7 @@ class Request(Generic[M_co]):
         def changed() -> bool:
             return predicate() or transferred() > seen
 
-        while await changes.until(changed, timeout):
+        while await changes.until(changed, timeout, topic):
             if predicate():
                 return True
             self.connection.send_progress(Progress(transferred() - seen), self.number)

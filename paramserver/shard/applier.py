@@ -75,7 +75,8 @@ class Applier:
         open_device: Opens the optimizer backend; called on the thread.
 
     Attributes:
-        published: Notified when work completes or other state changes that requests wait for.
+        published: Notified when work completes or other state changes that requests wait for. Its
+            topics are the names of tables.
     """
 
     def __init__(self, open_device: Callable[[], OptimizerBackend]) -> None:
@@ -271,7 +272,7 @@ class Applier:
         queued.release()
         failure = _finish_or_fail(queued, error)
         if work.wakes_waiters or failure is not None:
-            self.published.notify()
+            self.published.notify(work.table.name)
         if done.done():
             return
         if failure is None:

@@ -188,7 +188,9 @@ class Shard:
             return table.replication.transferred if table.replication is not None else 0
 
         timeout = min(wait, self._wait)
-        return await request.wait_until(ready, self._applier.published, timeout, transferred)
+        return await request.wait_until(
+            ready, self._applier.published, timeout, transferred, table.name
+        )
 
     def _reply_when(
         self,

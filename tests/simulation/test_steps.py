@@ -7,6 +7,7 @@ import logging
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -24,6 +25,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import DeadlineExceeded, RequestFailed, StepNotOpen
 from paramserver.peer.peer import Peer
+from paramserver.shard import replies
 from paramserver.shard.messages import PushSums
 from paramserver.shard.pinning import pin_snapshot
 from paramserver.training.worker.table import WorkerTable
@@ -292,6 +294,27 @@ def test_library_pull_never_shows_a_step_that_is_undone() -> None:
         await rig.push(buffer, 0)
         assert (await rig.client().pull())[0] == INITIAL[0] != buffer.weights[0]
 
+    simulate(test)
+
+
+def test_steps_do_not_wake_the_requests_of_other_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(rig: Rig) -> None:
+        message = CreateTable("idle", rig.spec.model_dump(mode="json"), False, 1)
+        await rig.peer.pool.request(rig.leader, message, timeout=TIMEOUT)
+        await asyncio.sleep(1.0)
+        peer = rig.peer
+        router = Router(
+            peer.pool, peer.maps, "idle", peer.view.map.tables["idle"].attempt, timeout=TIMEOUT
+        )
+        pull = asyncio.create_task(WorkerTable(router, PeerId("idler", 1)).pull(step=1))
+        await asyncio.sleep(0.1)
+        before = len(checks.call_args_list)
+        await rig.work(ALL, 3)
+        assert not pull.done()
+        assert {call.args[0].name for call in checks.call_args_list[before:]} == {"t"}
+
+    checks = Mock(wraps=replies.has_reached)
+    monkeypatch.setattr(replies, "has_reached", checks)
     simulate(test)
 
 

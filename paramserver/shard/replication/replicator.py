@@ -304,7 +304,7 @@ class Replicator:
             if not stream.snapshots and failures[stream.successor] < MAX_FAILED_TRANSFERS:
                 progressed = True
                 replicated.transferred += size
-                self._applier.published.notify()
+                self._applier.published.notify(stream.table)
 
         try:
             message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
@@ -332,7 +332,7 @@ class Replicator:
         finally:
             for outgoing in batches:
                 outgoing.complete(acked=outgoing.message.slice in acked)
-            self._applier.published.notify()
+            self._applier.published.notify(stream.table)
         if len(acked) < len(batches):
             failures[stream.successor] += progressed
             return False
@@ -557,7 +557,7 @@ class Replicator:
             except (Rejected, NotReady) as error:
                 log.debug("rejected a batch: %s", error)
         if replicated.remote:
-            self._applier.published.notify()  # for `PullBackup`
+            self._applier.published.notify(message.table)  # for `PullBackup`
         acked: list[int] = []
 
         def collect_acks() -> bool:
