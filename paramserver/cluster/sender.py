@@ -160,7 +160,13 @@ class ReplicationSender(Generic[S]):
         try:
             address = self._view.address(link.successor)
             reply = await self._pool.request(
-                address, message, body, timeout=timeout, attempt=attempt, on_progress=on_progress
+                address,
+                message,
+                body,
+                timeout=timeout,
+                attempt=attempt,
+                on_progress=on_progress,
+                replication=True,
             )
         except ParamserverError as error:
             log.debug("replication failed on %s: %s", link, error)

@@ -1,4 +1,4 @@
-"""The connection pool of a process: one control and one bulk connection per address."""
+"""The connection pool of a process: separate connections for control, bulk data and replication."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from paramserver.rpc.transfer_times import TransferTimes
 from paramserver.rpc.wire.registry import RequestMessage
 
 A = TypeVar("A")
-_Key = tuple[str, bool]
-"""Identifies a pooled connection by its address and a flag that is True for the bulk connection."""
+_Key = tuple[str, bool, bool]
+"""Identifies a pooled connection: its address, whether it is for bulk data, and for replication."""
 
 
 class ConnectionPool:
@@ -25,6 +25,9 @@ class ConnectionPool:
     Requests that send or receive a body use an address's bulk connection, all others its control
     connection, so heartbeats and reports never queue behind a model. There is no ordering between
     the two. A message class can opt out with `paramserver.rpc.wire.registry.RequestMessage.control`.
+
+    Replication has a bulk connection of its own. A push that is canceled while it is being sent aborts
+    its connection, which must not fail the replication of unrelated updates.
 
     Attributes:
         transfers: The durations of the requests on bulk connections. If a reply has a field ``held``,
@@ -40,22 +43,24 @@ class ConnectionPool:
         self._closed = False
 
     def __repr__(self) -> str:
-        addresses = sorted({address for address, _ in self._channels})
+        addresses = sorted({address for address, *_ in self._channels})
         return f"<ConnectionPool to {', '.join(addresses) or 'no address'}>"
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # makes a system call before Python 3.12
 
-    async def connection(self, address: str, timeout: float, *, bulk: bool = False) -> Channel:
-        """Return the control or ``bulk`` connection to ``address``, opening it if necessary.
+    async def connection(
+        self, address: str, timeout: float, *, bulk: bool = False, replication: bool = False
+    ) -> Channel:
+        """Return the control, ``bulk`` or bulk ``replication`` connection, opening it if necessary.
 
         Raises:
             Unreachable: No connection within ``timeout`` seconds.
             NotReady: The handshake failed; see `paramserver.rpc.network.Network.connect`.
             ConnectionLost: The pool is closed, or `drop` was called for the address meanwhile.
         """
-        key = address, bulk
+        key = address, bulk, replication
         channel = self._channels.get(key)
         if channel is not None and not channel.closed:
             return channel
@@ -94,8 +99,8 @@ class ConnectionPool:
 
     def add(self, address: str, channel: Channel) -> None:
         """Use ``channel`` for all requests to ``address`` until it closes."""
-        for bulk in (False, True):
-            self._register((address, bulk), channel)
+        for bulk, replication in ((False, False), (True, False), (True, True)):
+            self._register((address, bulk, replication), channel)
 
     def _register(self, key: _Key, channel: Channel) -> None:
         def unregister() -> None:
@@ -115,10 +120,12 @@ class ConnectionPool:
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_progress: Callable[[int], None] | None = None,
+        replication: bool = False,
     ) -> A:
         """Send a request to ``address`` and return its reply; ``timeout`` includes connecting.
 
-        See `paramserver.rpc.network.Channel.request` for the arguments and further errors.
+        See `paramserver.rpc.network.Channel.request` for the arguments and further errors. With
+        ``replication``, a body travels on the connection for replication.
 
         Raises:
             Unreachable: No peer responds at ``address``; the request was not sent.
@@ -126,10 +133,13 @@ class ConnectionPool:
         loop = self._loop
         deadline = loop.time() + timeout
         bulk = bool(body or into) and not message.control
+        replication = replication and bulk
         while True:
-            channel = self._channels.get((address, bulk))
+            channel = self._channels.get((address, bulk, replication))
             if channel is None or channel.closed:
-                channel = await self.connection(address, timeout, bulk=bulk)
+                channel = await self.connection(
+                    address, timeout, bulk=bulk, replication=replication
+                )
                 timeout = max(deadline - loop.time(), 0.001)
             started = loop.time()
             try:

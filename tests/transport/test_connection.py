@@ -4,10 +4,14 @@ import asyncio
 import itertools
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from paramserver.base import ChainOwner
+from paramserver.base.identity import PeerId
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
 from paramserver.errors import (
     AddressInUse,
     ConnectionLost,
@@ -37,6 +41,7 @@ from tests.harness.wire import (
     connected,
     echo,
     frame,
+    in_virtual_time,
     raw_server,
     reply_with_size,
     serving,
@@ -388,6 +393,37 @@ async def test_pool_shares_a_connection_and_reconnects() -> None:
     await pool.close()
     with pytest.raises(ConnectionLost, match="this peer is shutting down"):
         await pool.request(address, Query("x"), timeout=1)
+
+
+@in_virtual_time
+async def test_canceled_push_does_not_fail_replication() -> None:
+    received, stored = asyncio.Event(), asyncio.Event()
+
+    async def handle(request: Request) -> Response:
+        if request.message.word == "batch":
+            received.set()
+            await stored.wait()
+        return Response(Reply("stored"))
+
+    pool = ConnectionPool(TcpNetwork(YOU, SECRET))
+    async with serving(handle) as server:
+        view = Mock(address=lambda _: server.address)
+        sender = ReplicationSender(pool, view, LinkMonitor(lambda: 0.0), Mock())
+        link = ReplicationLink(PeerId("backup", 1), ChainOwner("table", "t"))
+        batch = asyncio.create_task(sender.request(link, Query("batch"), [b"1234"], 30.0, 0))
+        await received.wait()
+        bulk = await pool.connection(server.address, 30.0, bulk=True)
+        bulk._sender.output._transport = Mock(get_write_buffer_size=lambda: 1)  # the link is full
+        push = asyncio.create_task(
+            pool.request(server.address, Query("push"), [bytes(1 << 20)], timeout=30.0)
+        )
+        await asyncio.sleep(0)
+        push.cancel()
+        await asyncio.wait({push})
+        assert bulk.closed
+        stored.set()
+        assert await batch == Reply("stored")
+        await pool.close()
 
 
 @both_loops
