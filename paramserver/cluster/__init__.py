@@ -22,7 +22,14 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.cluster.chain import Batch, CatchUpStatus, Position, Replica, ReplicaRole
+    from paramserver.cluster.chain import (
+        READ_LEASE_DURATION,
+        Batch,
+        CatchUpStatus,
+        Position,
+        Replica,
+        ReplicaRole,
+    )
     from paramserver.cluster.coordination.connecting import connect_observer, open_store
     from paramserver.cluster.coordination.coordinator import Coordinator
     from paramserver.cluster.coordination.documents import Document

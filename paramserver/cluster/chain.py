@@ -22,7 +22,7 @@ from paramserver.errors import Moved, NotReady, Rejected
 C = TypeVar("C")
 
 READ_LEASE_DURATION = 1.0
-"""Seconds for which a primary may serve reads after sending a batch that its chain acknowledged."""
+"""Seconds for which a primary may serve reads after sending a message that its chain acknowledged."""
 
 
 class ReplicaRole(Enum):
@@ -289,7 +289,7 @@ class Replica(Generic[C]):
         """Record that the successor and all replicas after it have acknowledged ``batch``."""
         if self._in_flight is None or self._in_flight[0] is not batch:
             return  # already failed, or from an earlier chain version
-        self._lease_start, self._in_flight = self._in_flight[1], None
+        self._lease_start, self._in_flight = max(self._lease_start, self._in_flight[1]), None
         self._acked_seq, self._match_index = batch.batch_seq, batch.last_index
         self._truncate_log(self.last_index - batch.last_index)
         if self._needs_acks:
@@ -359,6 +359,21 @@ class Replica(Generic[C]):
         if self.position.role is not ReplicaRole.PRIMARY:
             return False
         return not self._needs_acks or now - self._lease_start <= READ_LEASE_DURATION
+
+    def can_confirm(self, chain_version: int) -> bool:
+        """Return True if this replica is at ``chain_version``, and no handoff awaits its snapshot."""
+        awaits_snapshot = self._needs_acks and self._match_index is None
+        return self.position.chain_version == chain_version and not awaits_snapshot
+
+    @property
+    def confirmer(self) -> PeerId | None:
+        """The successor, if a read lease needs its confirmation too."""
+        return self.position.successor if self._needs_acks else None
+
+    def renew_lease(self, chain_version: int, asked: float) -> None:
+        """Record that the chain has confirmed ``chain_version``, in a request sent at ``asked``."""
+        if self.can_confirm(chain_version):
+            self._lease_start = max(self._lease_start, asked)
 
     def lease_needs_renewal(self, now: float) -> bool:
         """Return True if half of the read lease has elapsed; `request_ack` renews it."""

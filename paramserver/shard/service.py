@@ -322,7 +322,7 @@ class Shard:
         """Reply to a pull once all slices hold a read lease. A stopped table serves pulls too.
 
         Progress in replication extends the wait only until the changes from before the pull are
-        committed. A batch that takes longer than the lease's duration cannot renew the lease, so a
+        committed. If a round trip takes longer than the lease lasts, nothing can renew the lease, so a
         stream of later pushes could otherwise keep the pull waiting forever.
         """
         leased = partial(replication.has_read_lease, slices)

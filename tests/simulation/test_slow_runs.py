@@ -360,7 +360,7 @@ async def keep_replication_busy(cluster: Cluster, name: str) -> None:
     await asyncio.gather(*[push_forever(new_client(cluster, f"{name}-{i}")) for i in range(2)])
 
 
-def test_pull_does_not_wait_forever_for_the_read_lease(tmp_path: Path) -> None:
+def test_pull_gets_a_read_lease_although_every_batch_outlasts_it(tmp_path: Path) -> None:
     async def use(cluster: Cluster, client: Client) -> None:
         ones = np.ones(SIZE, np.float32)
         table = await client.create_table(
@@ -371,7 +371,7 @@ def test_pull_does_not_wait_forever_for_the_read_lease(tmp_path: Path) -> None:
         pull = asyncio.create_task(table.pull())
         await asyncio.wait({pull}, timeout=6 * RECOVERY_TIMEOUT)
         assert not pushing.done()
-        assert isinstance(pull.exception(), DeadlineExceeded | None)
+        assert (pull.result() < 1).all()
 
     with_client(tmp_path, use)
 

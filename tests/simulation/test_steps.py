@@ -318,6 +318,19 @@ def test_steps_do_not_wake_the_requests_of_other_tables(monkeypatch: pytest.Monk
     simulate(test)
 
 
+def test_read_lease_needs_the_confirmation_of_the_tail() -> None:
+    async def test(rig: Rig) -> None:
+        await asyncio.sleep(2.0)
+        primary, middle, tail = rig.chain(0)
+        rig.fabric.silent.add((middle.name, tail.name))
+        table = (await primary.running()).store.table("t")
+        for _ in range(15):
+            assert not table.replication.has_read_lease([table.slices[0]])
+            await asyncio.sleep(0.1)
+
+    simulate(test, replicas=3)
+
+
 def test_missing_read_lease_is_reported_as_such() -> None:
     async def test(rig: Rig) -> None:
         rig.fabric.request_hooks.append(lambda _: rig.stall(0))  # also stalls any new backup

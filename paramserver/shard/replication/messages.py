@@ -332,6 +332,21 @@ class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
     owners: list[ChainOwner]
 
 
+@message(187)
+class ConfirmChainsReply:
+    """Reply to `ConfirmChains`: the slices whose chain version all downstream replicas share."""
+
+    slices: list[SliceRef]
+
+
+@message(186)
+class ConfirmChains(RequestMessage[ConfirmChainsReply]):
+    """Ask a successor to confirm the chain versions of slices, which renews their read leases."""
+
+    table: Name
+    slices: list[SliceRef]
+
+
 @message(207)
 class CountSlicesReply:
     """Reply to `CountSlices`: the number of slices, in all tables, whose data the shard has."""

@@ -35,6 +35,7 @@ class ReplicatedTable:
             something to send.
         clock: Returns monotonic seconds.
         memory: Counts the rows of the backups.
+        on_expiry: Called with the table name and a successor if a pull finds a read lease expired.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class ReplicatedTable:
         on_change: Callable[[str, Position], None],
         clock: Clock,
         memory: RowMemory | None = None,
+        on_expiry: Callable[[tuple[str, PeerId]], None] = lambda _: None,
     ) -> None:
         self.name = name
         self.attempt = entry.attempt
@@ -57,7 +59,7 @@ class ReplicatedTable:
         self._spec, self._memory = entry.spec, memory or RowMemory()
         self._widths = store_widths(entry.spec)
         self._table: Callable[[], ShardTable | None] = lambda: None
-        self._on_change = on_change
+        self._on_change, self._on_expiry = on_change, on_expiry
         self._clock = clock
         self._copies = Recycler()
         self.layout = ShardTable(name, entry.spec, entry.attempt)
@@ -153,7 +155,7 @@ class ReplicatedTable:
         lease, it would serve its old weights indefinitely while the new primary accepts pushes. So it
         may answer an SSP or ASP pull only within `READ_LEASE_DURATION` of sending a batch that all
         its backups acknowledged. The lease counts from the sending, because the acknowledgment may
-        have been delayed.
+        have been delayed. If batches are too slow for that, `ConfirmChains` takes their place.
 
         For example, primary A sends a batch at 10.0 s, and backup B acknowledges it. At 10.4 s the
         leader promotes B, and A does not hear of it. Until 11.0 s, A may serve weights that lack B's
@@ -163,7 +165,10 @@ class ReplicatedTable:
         now, valid = self._clock(), True
         for slice_ in slices:
             local = self._primary(slice_)
-            valid = local.replica.has_read_lease(now) and valid
+            if not local.replica.has_read_lease(now):
+                valid = False
+                if (successor := local.replica.confirmer) is not None:
+                    self._on_expiry((self.name, successor))
             if local.replica.lease_needs_renewal(now):
                 local.replica.request_ack()
                 self._notify(local)

@@ -58,8 +58,11 @@ from paramserver.shard.replication.batching import (
     build_backup_batches,
     build_heartbeats,
 )
+from paramserver.shard.replication.leases import LeaseRenewer
 from paramserver.shard.replication.messages import (
     SNAPSHOT_ROWS,
+    ConfirmChains,
+    ConfirmChainsReply,
     CountSlices,
     CountSlicesReply,
     PullBackup,
@@ -174,6 +177,7 @@ class Replicator:
         self._tables: dict[str, ReplicatedTable] = {}
         self.counters = ReplicationCounters()
         self._sender = ReplicationSender(pool, view, monitor, self._send_next)
+        self._leases = LeaseRenewer(self._tables, pool, view, monitor, applier.published, clock)
 
     def __repr__(self) -> str:
         return f"<Replicator of {self._me}: {list(self._tables.values())}>"
@@ -191,7 +195,12 @@ class Replicator:
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
                 replicated = self._tables[name] = ReplicatedTable(
-                    name, entry, self._on_change, self._clock, self._store.memory
+                    name,
+                    entry,
+                    self._on_change,
+                    self._clock,
+                    self._store.memory,
+                    self._leases.sender.wake,
                 )
             replicated.remote = remote if entry.spec.has_dense_steps else set()
             replicated.mismatched &= {member.id for member in cluster_map.members}
@@ -234,6 +243,7 @@ class Replicator:
         """Replicate changes and report to the leader, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._report())
+            group.create_task(self._leases.sender.run())
             await self._sender.run()
 
     async def _send_next(self, stream: ReplicationStream) -> bool | None:
@@ -445,6 +455,11 @@ class Replicator:
         replicas = (local.replica for t in self._tables.values() for local in t.slices.values())
         return Response(CountSlicesReply(sum(replica.has_state for replica in replicas)))
 
+    @handles(ConfirmChains)
+    async def _confirm_chains(self, request: Request[ConfirmChains]) -> Response:
+        confirmed = await self._leases.confirm(self._replicated(request), request.message.slices)
+        return Response(ConfirmChainsReply(confirmed))
+
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
         newest = max([batch.chain_version for batch in request.message.batches], default=0)
@@ -522,7 +537,7 @@ class Replicator:
         return Response(StageRowsReply())
 
     def _replicated(
-        self, request: Request[ReplicateSlices | StageRows | PullBackup]
+        self, request: Request[ReplicateSlices | StageRows | PullBackup | ConfirmChains]
     ) -> ReplicatedTable:
         message = request.message
         replicated = self._tables.get(message.table)

@@ -134,6 +134,22 @@ def test_ack_from_a_replaced_joining_replica_is_ignored() -> None:
     assert first.successor_caught_up
 
 
+def test_confirmation_renews_the_read_lease_from_its_sending() -> None:
+    first = primary()
+    version = first.position.chain_version
+    first.request_ack()
+    slow = sent(first, 0.0)
+    first.renew_lease(version - 1, 5.0)
+    assert not first.has_read_lease(5.0), "another chain was confirmed"
+    first.renew_lease(version, 5.0)
+    first.on_ack(slow)
+    assert first.has_read_lease(5.0 + READ_LEASE_DURATION)
+    assert not first.has_read_lease(5.1 + READ_LEASE_DURATION)
+    first.reconfigure(first.position._replace(chain_version=version + 1, handoff=True))
+    first.renew_lease(version + 1, 9.0)
+    assert not first.has_read_lease(9.0), "the snapshot of the handoff is not acknowledged yet"
+
+
 def test_read_lease_expires_without_acks() -> None:
     first = primary()
     assert not first.has_read_lease(0.0), "no batch was acknowledged yet"
