@@ -25,6 +25,7 @@ from paramserver.rpc.requests import (
     Request,
     Response,
     byte_view,
+    copy_bytes,
     from_failure,
 )
 from paramserver.rpc.wire.handshake import Identity
@@ -139,7 +140,7 @@ class LoopbackChannel:
         self._memory_freed.notify()
         start = 0
         for piece in pieces:
-            acquired.view[start : start + len(piece)] = piece
+            copy_bytes(acquired.view[start : start + len(piece)], piece)
             start += len(piece)
         return acquired
 
@@ -225,6 +226,6 @@ def _fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
             while not len(target):
                 target = next(targets)
             count = min(len(piece), len(target))
-            target[:count] = piece[:count]
+            copy_bytes(target[:count], piece[:count])
             target, piece = target[count:], piece[count:]
     return True

@@ -6,12 +6,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
+import numpy as np
+
 from paramserver.base import Floats, Notifier
 from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.wire.handshake import Identity
 from paramserver.rpc.wire.messages import Failure, Progress
 from paramserver.rpc.wire.receiver import BodySink, Discard
+
+MIN_UNLOCKED_COPY = 256 << 10
+"""The bytes from which a copy releases the GIL. A smaller copy takes only microseconds."""
 
 Buffer = bytes | bytearray | memoryview
 M = TypeVar("M")
@@ -218,6 +223,18 @@ def byte_view(piece: Buffer) -> memoryview:
     """Return a one-dimensional byte view of any contiguous buffer."""
     view = memoryview(piece)
     return view if view.format == "B" and view.ndim == 1 else view.cast("B")
+
+
+def copy_bytes(target: memoryview, source: memoryview) -> None:
+    """Copy ``source`` into ``target``, a byte view of the same length.
+
+    Assigning to a memoryview holds the GIL, which would stall a worker's thread between two kernels.
+    NumPy releases it.
+    """
+    if len(source) < MIN_UNLOCKED_COPY:
+        target[:] = source
+    else:
+        np.frombuffer(target, np.uint8)[:] = np.frombuffer(source, np.uint8)
 
 
 def _is_small_scalar(value: object) -> bool:

@@ -37,6 +37,7 @@ from paramserver.rpc.requests import (
     Request,
     Response,
     byte_view,
+    copy_bytes,
     from_failure,
     handshake_error,
 )
@@ -286,7 +287,7 @@ class Connection(FrameStream):
         sink, start = self._pending.choose_sink(header, self.remote.name), 0
         if isinstance(sink, RequesterMemory):
             for view in sink.views:
-                view[:] = body.view[start : start + len(view)]
+                copy_bytes(view, body.view[start : start + len(view)])
                 start += len(view)
         body.release()
         return Frame(header, frame.meta, sink)

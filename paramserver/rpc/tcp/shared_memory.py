@@ -24,6 +24,7 @@ import numpy as np
 from paramserver.base import Floats
 from paramserver.errors import BadMessage
 from paramserver.rpc.receive_budget import RequestBody
+from paramserver.rpc.requests import copy_bytes
 
 SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
@@ -93,7 +94,7 @@ class ShmWriter:
             return None
         to = start + BLOCK_SIZE
         for piece in pieces:
-            memory[to : to + len(piece)] = piece
+            copy_bytes(memory[to : to + len(piece)], piece)
             to += len(piece)
         memory[start] = 1
         held.insert(before, (start, start + needed))
