@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 
 import pytest
 
 from paramserver.errors import DeadlineExceeded
 from paramserver.rpc.requests import Request, Response
+from paramserver.rpc.tcp.frame_stream import LOW_WATERMARK
 from paramserver.rpc.wire.frames import Flags
 from tests.harness.virtual_time import takes
 from tests.harness.wire import (
@@ -16,9 +19,12 @@ from tests.harness.wire import (
     Reply,
     connected,
     frame,
+    in_virtual_time,
+    raw_client,
     raw_server,
     reply_with_size,
     serving,
+    until,
     with_timers,
 )
 from tests.transport.test_idle_timeout import pooled, proxied
@@ -48,6 +54,26 @@ async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction
             connection.request(Query("behind"), timeout=TIMEOUT),
         )
         assert replies == [Reply(direction), Reply("behind")]
+
+
+@in_virtual_time
+async def test_low_watermark_hides_neither_slow_progress_nor_the_end_of_a_body() -> None:
+    data, burst = frame(Query("put"), 1, body=bytes(8 * LOW_WATERMARK)), 3 * LOW_WATERMARK
+    async with serving(reply_with_size) as server, raw_client(server.address) as raw:
+        (connection,) = server.connections
+        own = connection._transport.get_extra_info("socket")
+
+        def is_raised() -> bool:
+            return own.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) > 1
+
+        raw.send(data[:burst])
+        await until(lambda: is_raised() or sys.platform != "linux")
+        await until(lambda: not is_raised())  # at the next liveness check
+        raw.send(data[burst:-1])
+        await until(lambda: connection._receiver.body_left == 1)
+        assert not is_raised()
+        raw.send(data[-1:])
+        assert (await raw.read())[1] == Reply("put", 8 * LOW_WATERMARK)
 
 
 @with_timers

@@ -32,7 +32,7 @@ from paramserver.rpc.network import Traffic
 from paramserver.rpc.requests import Buffer, to_failure
 from paramserver.rpc.tcp.liveness import TICKS_PER_IDLE_TIMEOUT, Liveness, LivenessAction
 from paramserver.rpc.tcp.sender import Sender
-from paramserver.rpc.tcp.sockets import is_local, peer_address, tune
+from paramserver.rpc.tcp.sockets import is_local, peer_address, set_low_watermark, tune
 from paramserver.rpc.tcp.tls.session import TlsSession
 from paramserver.rpc.wire.frames import HANDSHAKE_LIMITS, Flags, Header, Limits
 from paramserver.rpc.wire.messages import Ping, Pong
@@ -42,6 +42,10 @@ log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 0.5
 """Seconds to wait for buffered bytes to be sent when closing."""
+LOW_WATERMARK = 224 << 10
+"""The bytes of a large body that the kernel collects before it wakes the event loop."""
+MAX_PARTIAL_RECORD = 32 << 10
+"""An upper bound on the bytes that TLS has taken from the socket, but cannot decrypt yet."""
 
 _NONE = int(Flags.NONE)
 
@@ -78,6 +82,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self.address = ""
         self.last_received = self._loop.time()
         self._received = 0  # bytes since the last tick
+        self._collecting = False  # True while the socket has the `LOW_WATERMARK`
         self._liveness = Liveness()
         self._interval = self._idle_interval = 0.0
         self._idle = False
@@ -254,6 +259,22 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             )
             return
         self._update_reading(can_read)
+        self._update_watermark()
+
+    def _update_watermark(self) -> None:
+        """Let the kernel collect a large body in large pieces, which saves most wake-ups and reads.
+
+        The bytes that the kernel waits for must be certain to come, so the end of a body is read as it
+        arrives. They also must not hide a slow link's progress from the liveness checks. So each check
+        lowers the watermark, and it rises again only after that many bytes have arrived.
+        """
+        collecting = (
+            self._received >= LOW_WATERMARK
+            and self._receiver.body_left >= LOW_WATERMARK + MAX_PARTIAL_RECORD
+        )
+        if collecting != self._collecting and not self.closed and self._transport is not None:
+            self._collecting = collecting
+            set_low_watermark(self._transport, LOW_WATERMARK if collecting else 1)
 
     def _send(
         self,
@@ -298,6 +319,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         """Run one liveness check, and report the progress of a body being received."""
         assert self._sender is not None
         received, self._received = self._received, 0
+        self._update_watermark()
         action = self._liveness.tick(
             received=received > 0,
             sent=self._sender.made_progress(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import sys
 from collections.abc import Iterator
 
 from paramserver.config import is_loopback, join_address
@@ -22,6 +23,14 @@ def tune(transport: asyncio.BaseTransport) -> None:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     else:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER)
+
+
+def set_low_watermark(transport: asyncio.BaseTransport, size: int) -> None:
+    """Ask Linux to report a TCP socket as readable only once ``size`` bytes wait, or it has closed."""
+    raw = transport.get_extra_info("socket")
+    if sys.platform == "linux" and raw is not None and raw.family != socket.AF_UNIX:
+        with contextlib.suppress(OSError):  # the socket is closed, or a sandbox lacks the option
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
 
 
 def is_unix(transport: asyncio.BaseTransport) -> bool:
