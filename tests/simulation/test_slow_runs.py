@@ -408,10 +408,9 @@ def test_hung_worker_is_a_straggler_although_its_peer_replicates(tmp_path: Path)
         worker._thread.run = lambda *_: asyncio.Event().wait()
         steps = driver.state["steps"]
         async with asyncio.timeout(10 * RECOVERY_TIMEOUT):  # steps queue behind the other tables
-            while driver.state["steps"] < steps + 3:
+            while driver.state["steps"] < steps + 3 or "peer-0" not in driver.state["stragglers"]:
                 await asyncio.sleep(1)
         assert not any(task.done() for task in busy)
-        assert "peer-0" in driver.state["stragglers"]
 
     optimizer = Optimizer(learning_rate=1.0)
     table = TableSpec(size=64, consistency="bsp", microbatches=2, optimizer=optimizer)
