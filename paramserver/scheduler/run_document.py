@@ -114,14 +114,23 @@ class LearningRateEvent(JournalEntry):
 
 
 class MicrobatchesEvent(JournalEntry):
-    """The number of microbatches per step has changed, or the scheduler advises raising it."""
+    """The number of microbatches per step has changed."""
 
     kind: Literal["microbatches"]
     message: str
     microbatches: int
 
 
-Notice = WorkerEvent | PhaseEvent | BatchSizeEvent | LearningRateEvent | MicrobatchesEvent
+class HintEvent(JournalEntry):
+    """The run is slower than it could be."""
+
+    kind: Literal["hint"]
+    message: str
+
+
+Notice = (
+    WorkerEvent | PhaseEvent | BatchSizeEvent | LearningRateEvent | MicrobatchesEvent | HintEvent
+)
 """The events that are not periodic; the status page lists their messages."""
 JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
 

@@ -68,7 +68,7 @@ class EventLines:
                 pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
             case "preparing" | "left" | "evicted" | "straggling" | "recovered" | "microbatches":
                 self._write(event["message"])
-            case "disabled" | "enabled" | "learning_rate":
+            case "disabled" | "enabled" | "learning_rate" | "hint":
                 self._write(event["message"])
             case "progress" if pending:
                 validating = event["run"]["phase"] == "validate"

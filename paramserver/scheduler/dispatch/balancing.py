@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from heapq import heapify, heapreplace
+from statistics import median_low
 from typing import NamedTuple
 
-from paramserver.base import Span
 from paramserver.scheduler.messages import Speed
 
 TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
 """Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
 this many seconds.
 """
+FINE_MICROBATCHES_PER_WORKER = 8
+"""With this many microbatches for each worker, shares can follow any speeds closely enough."""
 
 
 class Shares(NamedTuple):
@@ -35,6 +37,14 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
         examples: Examples per microbatch.
     """
     workers = len(speeds)
+    each, rest = divmod(microbatches, workers)
+    larger, smaller = [each + 1] * rest, [each] * (workers - rest)
+    counts = smaller + larger if each else larger + smaller
+    # Equal shares are preferred, because measurements are noisy, and they tend to need fewer subtrees.
+    equal = Shares(counts, _makespan(speeds, counts, examples))
+    # Some worker gets at least the largest equal share, so the search is needless for similar workers.
+    if _is_close(equal.seconds, max(counts) * min(speeds).example * examples):
+        return equal
     counts = [0] * workers
     ends = [(s.example * examples + 2 * s.transfer, index) for index, s in enumerate(speeds)]
     heapify(ends)
@@ -43,12 +53,33 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
         counts[index] += 1
         heapreplace(ends, (end + speeds[index].example * examples, index))
     best = Shares(counts, _makespan(speeds, counts, examples))
-    # Measurements are noisy, and equal shares tend to need fewer subtrees.
-    equal = [len(span) for span in Span(0, microbatches).split(min(workers, microbatches))]
-    equal += [0] * (workers - len(equal))
-    seconds = _makespan(speeds, equal, examples)
-    close = seconds <= best.seconds * (1 + TOLERANCE) + TOLERANCE_SECONDS
-    return Shares(equal, seconds) if close else best
+    return equal if _is_close(equal.seconds, best.seconds) else best
+
+
+def suggest_microbatches(speeds: Sequence[Speed], examples: int, limit: int) -> tuple[int, float]:
+    """Return a number of microbatches that suits the workers' speeds, and the seconds of such a step.
+
+    The candidates are the number that gives a typical worker one microbatch, the number that gives the
+    slowest worker one, and a fine division. The smallest that is about as good as any other wins,
+    because small microbatches compute less efficiently than `Speed` predicts. For example, speeds of
+    2:1 get 3 microbatches.
+
+    Args:
+        speeds: The speed of each worker; at least one, and none with a compute time of 0.
+        examples: Examples per step.
+        limit: The most microbatches that a step can have.
+    """
+    times = [speed.example for speed in speeds]
+    fine = min(1 << (FINE_MICROBATCHES_PER_WORKER * len(speeds) - 1).bit_length(), limit)
+    units = median_low(times), max(times)
+    coarse = [sum(round(min(unit / time, fine)) for time in times) for unit in units]
+    counts = sorted({min(count, fine) for count in (*coarse, fine)})
+    seconds = {count: balance(speeds, count, examples / count).seconds for count in counts}
+    return next(item for item in seconds.items() if _is_close(item[1], min(seconds.values())))
+
+
+def _is_close(seconds: float, best: float) -> bool:
+    return seconds <= best * (1 + TOLERANCE) + TOLERANCE_SECONDS
 
 
 def _makespan(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> float:

@@ -33,12 +33,6 @@ MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
 """Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
 more seconds, and they would finish faster by this factor.
 """
-MIN_HINT_SECONDS, MIN_HINT_GAIN, HINT_AFTER_STEPS = 0.02, 0.2, 8
-"""The conditions for advising more microbatches per step: the least seconds that a microbatch takes,
-the least fraction by which a step would shorten, and the least steps that the attempt has trained.
-Shorter microbatches would be dominated by overhead.
-"""
-HINT_MICROBATCHES_PER_WORKER = 8
 
 
 @dataclass(slots=True)
@@ -62,8 +56,11 @@ class WindowAssignment:
         """Assign `counts[i]` unassigned microbatches to `workers[i]`.
 
         `gaps` lists the ranges of unassigned microbatches, and the assigned ones are removed from it.
+
+        The largest share goes first, so that the ranges tend to be whole subtrees. For example, shares
+        of 2 and 1 are one subtree each, but in the other order, the larger share would be two.
         """
-        for worker, count in zip(workers, counts, strict=True):
+        for worker, count in sorted(zip(workers, counts, strict=True), key=lambda pair: -pair[1]):
             if count:
                 worker.plan += 1
                 worker.step = min(worker.step, self.window.step)  # it has yet to report these
@@ -92,7 +89,6 @@ class BspSteps:
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
         rates: The learning rates that workers have reported for open steps, by step.
-        hinted: Whether the advice to use more microbatches has been written to the journal.
         learning_rate: The operator's learning rate for new windows, or None.
     """
 
@@ -109,7 +105,6 @@ class BspSteps:
     assignments: list[WindowAssignment] = field(default_factory=list)
     results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
     rates: dict[int, float] = field(default_factory=dict)
-    hinted: bool = False
     learning_rate: float | None = None
 
     @property
@@ -141,7 +136,7 @@ class BspSteps:
             now: Current time in seconds.
             pace: A worker whose progress and speed show how many steps are needed.
         """
-        current, ahead = self.committed, 0
+        current, ahead, before = self.committed, 0, self.horizon
         if pace is not None:
             current = max(current, min(pace.step, self.committed + 1))
         # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
@@ -150,13 +145,13 @@ class BspSteps:
             # Doubling from the start limits the steps that are assigned by the first estimates.
             ahead = int(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
         needed = self.number + 1 if self.spec.uses_solver else current + 2
-        if self.horizon >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
+        if before >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
-        target, before = needed + (0 if self.spec.uses_solver else ahead), self.horizon
+        target = needed + (0 if self.spec.uses_solver else ahead)
         target = min(target, self.spec.max_steps or target)
         while self.horizon < target and (following := self._next_position()) is not None:
             epoch, start = following
-            self._adapt_microbatches(stride, workers, now)
+            self._grow_microbatches(stride, workers, now)
             stop = min(start + (target - self.horizon) * stride, self.spec.examples)
             window = Window(
                 self.horizon, epoch, start, stop, stride, self.microbatches, self.learning_rate
@@ -196,41 +191,26 @@ class BspSteps:
             shares = _shares(candidates, sum(map(len, gaps)), window.stride / window.microbatches)
             assignment.distribute(gaps, candidates, shares.counts)
 
-    def _adapt_microbatches(self, stride: int, workers: Workers, now: float) -> None:
-        """Adapt the number of microbatches per step to the workers, or advise the user to do so.
+    def measured(self, workers: Workers) -> list[Worker]:
+        """Return the workers that may get microbatches, have a measured speed and seem to be alive."""
+        return [w for w in self._candidates(workers) if w.speed is not None and not w.is_doubtful]
 
-        If the run allows it, the number grows when there are more workers than microbatches. If the
-        workers' speeds differ and smaller microbatches would shorten a step, the journal says so once.
-        """
-        live = [w for w in self._candidates(workers) if w.speed is not None and not w.is_doubtful]
-        count, limit = self.microbatches, stride // self.spec.local_steps
-        grows = self.spec.elastic_microbatches and count < min(len(live), limit)
-        hints = not self.hinted and 1 < len(live) <= count < limit
-        if not grows and not (hints and self.number - self.first >= HINT_AFTER_STEPS):
+    def _grow_microbatches(self, stride: int, workers: Workers, now: float) -> None:
+        """Give steps a microbatch for each worker, if the run allows it and that shortens them."""
+        count = self.microbatches
+        if not self.spec.elastic_microbatches or len(workers.active) <= count:
             return
-        current = _shares(live, count, stride / count)
-        if grows:
-            more = min(len(live), limit)
-            grown = _shares(live, more, stride / more)
-            if grown.seconds <= current.seconds and _used(grown) > _used(current):
-                self.microbatches = more
-                message = (
-                    f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
-                    f"on; set {microbatches_setting(self.spec)} for bit-identical results"
-                )
-                workers.journal.record_microbatches(more, message, now)
+        live = self.measured(workers)
+        if (more := min(len(live), stride // self.spec.local_steps)) <= count:
             return
-        more = min(1 << (HINT_MICROBATCHES_PER_WORKER * len(live) - 1).bit_length(), limit)
-        finer = _shares(live, more, stride / more).seconds
-        fastest = min(w.speed.example for w in live if w.speed is not None) * stride / count
-        gains = more > count and finer <= (1 - MIN_HINT_GAIN) * current.seconds
-        if gains and fastest >= MIN_HINT_SECONDS:
-            self.hinted = True
+        current, grown = _shares(live, count, stride / count), _shares(live, more, stride / more)
+        if grown.seconds <= current.seconds and _used(grown) > _used(current):
+            self.microbatches = more
             message = (
-                f"the workers' speeds differ: {microbatches_setting(self.spec, more)} would shorten "
-                f"a step by up to {100 * (1 - finer / current.seconds):.0f} %"
+                f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
+                f"on; set {microbatches_setting(self.spec)} for bit-identical results"
             )
-            workers.journal.record_microbatches(count, message, now)
+            workers.journal.record_microbatches(more, message, now)
 
     def has_work(self, peer: PeerId) -> bool:
         """Return True if a worker has microbatches in a step that is assigned but not finished."""

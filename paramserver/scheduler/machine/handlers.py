@@ -8,7 +8,7 @@ from typing import assert_never
 from paramserver.base import PeerId
 from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
-from paramserver.scheduler.machine import assignment, controls
+from paramserver.scheduler.machine import assignment, controls, hints
 from paramserver.scheduler.machine.events import (
     Disconnected,
     EvalStatsReceived,
@@ -173,6 +173,7 @@ def _tick(run: Run, now: float) -> None:
         run.fail(error, TryAgain.exit_code, now)
     assignment.reassign(run, now)
     assignment.record_stragglers(run, now)
+    hints.record_hints(run, now)
 
 
 # Workers

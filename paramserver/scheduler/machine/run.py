@@ -58,6 +58,7 @@ class Run:
         early_stopping: Validation history and stopping criteria.
         checkpoints: The latest checkpoint that was requested, and the latest that was written.
         idle: Workers that wait for a task, in request order.
+        hinted: The names of the hints that this attempt has given.
         instructions: Output of the event being handled; not serialized.
         phase: Current phase.
         status: "running", "done", "stopped" or "failed".
@@ -68,6 +69,7 @@ class Run:
         time: Time of the last event.
         initializer: The worker that creates the initial weights.
         needs_scheduling: Whether a task may have become available for an idle worker.
+        hints_due: Time of the next check for hints.
         solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
@@ -85,6 +87,7 @@ class Run:
     early_stopping: EarlyStopping
     checkpoints: Checkpoints
     idle: dict[Peer, None]
+    hinted: list[str]
     instructions: Annotated[
         list[Instruction], PlainValidator(lambda _: []), PlainSerializer(lambda _: None)
     ]
@@ -97,6 +100,7 @@ class Run:
     time: float = 0.0
     initializer: Peer | None = None
     needs_scheduling: bool = False
+    hints_due: float = 0.0
     solver_ended: bool = False
     stop_reason: str | None = None
     snapshot_step: int | None = None
@@ -104,7 +108,7 @@ class Run:
 
     def __init__(self, spec: RunSpec, now: float) -> None:
         self.spec, self.batch_size = spec, spec.batch_size
-        self.kinds, self.idle, self.instructions = set(), {}, []
+        self.kinds, self.idle, self.hinted, self.instructions = set(), {}, [], []
         self.workers = Workers(spec, Journal(now), now)
         self.statistics = Statistics(spec=spec, last_step_at=now)
         self.step = BspSteps(spec, spec.table.microbatches)

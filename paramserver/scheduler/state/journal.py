@@ -123,10 +123,14 @@ class Journal:
         )
 
     def record_microbatches(self, count: int, message: str, now: float) -> None:
-        """Record that a step now has `count` microbatches, or advice to use more than `count`."""
+        """Record that a step now has `count` microbatches."""
         self.notices.append(
             {**self.stamp(now), "kind": "microbatches", "message": message, "microbatches": count}
         )
+
+    def record_hint(self, message: str, now: float) -> None:
+        """Record why the run is slower than it could be."""
+        self.notices.append({**self.stamp(now), "kind": "hint", "message": message})
 
     def dump(self) -> list[JournalEvent]:
         """Return the retained events, ordered by sequence number."""

@@ -14,7 +14,7 @@ from paramserver.errors import BadMessage
 from paramserver.monitor.events.history import History
 from paramserver.monitor.events.progress import EventLines
 from paramserver.monitor.events.progress_lines import ProgressLines
-from paramserver.scheduler.dispatch.step import HINT_AFTER_STEPS, MAX_LOOKAHEAD
+from paramserver.scheduler.dispatch.step import MAX_LOOKAHEAD
 from paramserver.scheduler.machine.report import RunSummary, describe
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
@@ -302,19 +302,11 @@ def test_grown_microbatches_are_restored(change: dict[str, Any], restored: int) 
     assert (window.step, window.microbatches) == (run.step.number, restored)
 
 
-@pytest.mark.parametrize(
-    ("fast", "slow", "hinted"), [(0.01, 0.02, True), (0.01, 0.011, False), (1e-4, 2e-4, False)]
-)
-def test_more_microbatches_are_suggested_once_for_unequal_workers(
-    fast: float, slow: float, hinted: bool
-) -> None:
-    run = started(A, B, microbatches=2, epochs=99)
-    for _ in range(HINT_AFTER_STEPS):
-        assert run.step.number >= HINT_AFTER_STEPS or not notices(run)
-        train(run, Speed(fast), b=Speed(slow))
-    hint = "the workers' speeds differ: train.microbatches = 16 would shorten a step by up to 31 %"
-    assert notices(run) == ([hint] if hinted else [])
-    assert run.step.microbatches == 2
+def test_shares_of_two_and_one_are_whole_subtrees_if_the_slow_worker_joined_first() -> None:
+    run = started(A, B, microbatches=3, epochs=99)
+    train(run, Speed(0.02), rounds=3, b=Speed(0.01))
+    own = [microbatches_in(plan_of(run, who), run.step.horizon - 1) for who in (A, B)]
+    assert own == [[2], [0, 1]]
 
 
 # Hostile peers and replicas

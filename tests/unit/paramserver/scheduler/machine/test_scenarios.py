@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 18, "32fb8a5c8fa06a41ce4600f01efb861de3c13e088d0c387c3ae9ab873d9591f1"
+STATES = 18, "bdb00e90ec058d8f90b664699356b62241a627a2333fa961c2aed80ef040dfd7"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
