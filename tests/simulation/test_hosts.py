@@ -26,7 +26,7 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
-SLICES, SLICE_BYTES, STEPS, TIMEOUT = 12, 1 << 16, 8, 30.0
+SLICES, SLICE_BYTES, TIMEOUT = 12, 1 << 16, 30.0
 TABLE_BYTES = SLICES * SLICE_BYTES
 ADAM = Optimizer(name="adam", learning_rate=0.1)
 CLIPPED = Optimizer(name="adam", learning_rate=0.1, weight_decay=0.01, clip_norm=0.5)
@@ -41,21 +41,18 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 @dataclass
 class Trained:
-    """A run's final weights, and the time and each peer's sent bytes at the first push of each step."""
+    """A run's final weights, the time of each step's first push, and the bytes that each peer sent."""
 
     weights: bytes = b""
     times: list[float] = field(default_factory=list)
-    sent: list[list[int]] = field(default_factory=list)
-
-    @property
-    def bytes_per_step(self) -> list[float]:
-        return [*np.subtract(self.sent[-1], self.sent[2]) / (len(self.sent) - 3)]
+    sent: list[int] = field(default_factory=list)
 
 
 def train(
     hosts: str,
     optimizer: Optimizer = ADAM,
     *,
+    steps: int = 6,
     compression: Compression | None = None,
     separate: bool = False,
     on_request: Callable[[Cluster, object, int], None] = lambda *_: None,
@@ -77,7 +74,7 @@ def train(
         name="run",
         table=table,
         batch_size=12,
-        examples=12 * STEPS,
+        examples=12 * steps,
         epochs=1,
         min_workers=count,
         min_shards=count,
@@ -96,7 +93,6 @@ def train(
     def observe(request: object) -> None:
         if isinstance(request, PushSums) and request.step == len(trained.times):
             trained.times.append(loop.time())
-            trained.sent.append([member.process.traffic.bytes for member in cluster.members])
         on_request(cluster, request, len(trained.times))
 
     async def run(directory: Path) -> None:
@@ -107,6 +103,7 @@ def train(
         outcome = await loop.create_task(driver.run(), context=cluster.host.process.context.copy())
         assert (outcome.state["status"], outcome.spec.attempt) == ("done", 1)
         trained.weights = outcome.weights.tobytes()
+        trained.sent = [member.process.traffic.bytes for member in cluster.members]
 
     cluster.fabric.request_hooks.append(observe)
     random.seed(0)
@@ -119,6 +116,12 @@ def train(
     return trained
 
 
+def bytes_per_step(hosts: str, compression: Compression | None = None) -> list[float]:
+    """Return what each host sends in a step. Steps overlap, so this compares runs of two lengths."""
+    short, long = (train(hosts, steps=steps, compression=compression).sent for steps in (2, 4))
+    return [*np.subtract(long, short) / 2]
+
+
 @cache
 def weights_on_one_host(optimizer: Optimizer) -> bytes:
     return train("aa", optimizer).weights
@@ -127,12 +130,12 @@ def weights_on_one_host(optimizer: Optimizer) -> bytes:
 @pytest.mark.parametrize("hosts", ["ab", "abc", "abcd"])
 def test_each_host_sends_as_much_as_in_ring_all_reduce(hosts: str) -> None:
     ring = 2 * TABLE_BYTES * (len(hosts) - 1) / len(hosts)
-    assert train(hosts).bytes_per_step == pytest.approx([ring] * len(hosts), rel=0.03)
+    assert bytes_per_step(hosts) == pytest.approx([ring] * len(hosts), rel=0.03)
 
 
 def test_compressed_pushes_cross_the_link_once_in_each_direction() -> None:
     """Each of two hosts sends half of its push to the other's primaries, and half to its backups."""
-    sent = train("ab", compression=Compression(codec="int8")).bytes_per_step
+    sent = bytes_per_step("ab", Compression(codec="int8"))
     assert sent == pytest.approx([TABLE_BYTES / 4] * 2, rel=0.1)
 
 

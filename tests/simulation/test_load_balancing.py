@@ -15,6 +15,7 @@ from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.worker.compute_thread import ComputeThread
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.invariants import check_final_state
+from tests.harness.simulation.loop import WouldBlock
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
 
@@ -76,7 +77,12 @@ def train(
         seconds = {f"peer-{i + 1}": FAST * factor for i, factor in enumerate(slowdowns)}
 
         async def take_time(_: object, function: Callable[..., Any], *args: Any) -> Any:
-            result, loop = function(*args), asyncio.get_running_loop()
+            while True:
+                try:
+                    result, loop = function(*args), asyncio.get_running_loop()
+                    break
+                except WouldBlock as blocked:
+                    await asyncio.wait([blocked.future])
             await asyncio.sleep(getattr(result, "examples", 0) * seconds[loop.running().name])
             return result
 
