@@ -52,7 +52,7 @@ def train(
     hosts: str,
     optimizer: Optimizer = ADAM,
     *,
-    steps: int = 6,
+    steps: int = 8,
     compression: Compression | None = None,
     separate: bool = False,
     on_request: Callable[[Cluster, object, int], None] = lambda *_: None,
