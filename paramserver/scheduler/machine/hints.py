@@ -75,12 +75,11 @@ def _faster_alone(run: Run, now: float) -> str | None:
         sum(worker.examples / (seconds - worker.seconds_at_join) for worker in workers),
     )
     update = (UPDATE_SECONDS + UPDATE_SECONDS_PER_PARAMETER * spec.table.size) / run.stride
-    rates = []
-    for worker in workers:
-        if (name := worker.id.name) in usage and worker.examples:
-            # The total may lack what a BSP worker computed ahead, during the previous step's push.
-            recent = 0.0 if worker.speed is None else worker.speed.example
-            rates.append((1 / (max(usage[name].compute / worker.examples, recent) + update), name))
+    rates = [
+        (1 / (usage[name].compute / worker.examples + update), name)
+        for worker in workers
+        if (name := worker.id.name) in usage and worker.examples
+    ]
     alone, name = max(rates, default=(0.0, ""))
     if together >= (1 - MIN_GAIN) * alone:
         return None
