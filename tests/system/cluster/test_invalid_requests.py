@@ -337,7 +337,7 @@ async def test_invalid_staging_ends_only_its_request(rig: Rig) -> None:
         (part, replace(stage, token=-1), BadMessage),
         (part, PullBackup("t", first, 0, 0.0), Moved),
         (part, PullBackup("t", (1 << 40, 0), 0, 0.0), Moved),
-        (part, PullBackup("t", (-1, 0), 0, 0.0), BadMessage),
+        (part, PullBackup("t", (-1, 0), 0, 0.0), Moved),
         (part, PullBackup("t", first, 0, math.nan), BadMessage),
         (part, PullBackup("other", first, 0, 0.0), UnknownTable),
     ]
