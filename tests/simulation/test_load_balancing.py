@@ -99,6 +99,7 @@ def train(
             size=SIZE, consistency="bsp", microbatches=microbatches, optimizer=optimizer
         )
         machines = [SHARD] + [WORKER] * len(slowdowns)
+        spec["work"] = 0.001  # `take_time` accounts for the whole duration of a microbatch
         outcome = simulate_run(
             tmp_path, watch, table, epochs=45, batch_size=BATCH_SIZE, machines=machines, **spec
         )

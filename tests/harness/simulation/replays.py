@@ -41,6 +41,7 @@ class ReplayChecker:
     def __init__(self, seed: int, fail: Callable[[str], None], events: Counter[str]) -> None:
         self._rng, self._fail, self._events = Random(f"replays {seed}"), fail, events
         self._fault_rate = self._rng.choice(FAULT_RATES)
+        self._spoiled: dict[int, Replay] = {}
         self._states: dict[tuple[str, int, int, int], set[bytes]] = {}
         """The weights and state that primaries have produced, by table, attempt, slice and update."""
 
@@ -64,7 +65,7 @@ class ReplayChecker:
             for replay, matches in results:
                 kind = "step" if isinstance(replay.source.update, StepUpdate) else "round"
                 self._events[f"mismatched {kind}s"] += not matches
-                if not matches and not self._fault_rate:
+                if self._spoiled.pop(id(replay), None) is None and not matches:
                     self._fail(f"a backup of slice {replay.index} could not reproduce a {kind}")
             return results
 
@@ -95,6 +96,7 @@ class ReplayChecker:
         def on_apply(replay: Replay, *arguments: Any) -> None:
             apply(replay, *arguments)
             if self._rng.random() < self._fault_rate:
+                self._spoiled[id(replay)] = replay
                 bits = self._rng.choice(replay.new).view(np.uint32)
                 bits[self._rng.randrange(bits.size)] ^= 1
 
