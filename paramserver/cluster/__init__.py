@@ -47,7 +47,7 @@ if TYPE_CHECKING:
         register,
         verify_membership,
     )
-    from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS, table_bytes
+    from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS, STAGED_COPIES, table_bytes
     from paramserver.cluster.leader.durable import (
         RESTORE_PENDING,
         absent_chains,
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
         tables_to_restore,
         with_checkpoints,
     )
-    from paramserver.cluster.leader.placement import BACKUP_FANOUT
+    from paramserver.cluster.leader.placement import BACKUP_FANOUT, MAX_STRIPES
     from paramserver.cluster.leader.recovery_timer import MAX_POLL_GAP
     from paramserver.cluster.leader.service import Leader
     from paramserver.cluster.leader.view import LeaderView, is_registered

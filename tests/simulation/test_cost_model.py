@@ -9,7 +9,6 @@ import pytest
 
 from paramserver.cluster.leader.placement import place
 from paramserver.monitor.planning.traffic import total
-from paramserver_kernels.engine.optimizer import state_count
 from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
@@ -32,11 +31,25 @@ def test_traffic_matches_the_cost_model(setup: Setup) -> None:
     assert result.measured.keys() <= result.predicted.keys()
     assert result.error <= TOLERANCE, f"\n{result}"
     for component in ("Gradients and weights", "Slice replication"):
-        measured = result.measured.get(component, (0, 0))
-        assert measured == pytest.approx(result.predicted[component], rel=TOLERANCE), f"\n{result}"
+        (frames, size), model = result.measured.get(component, (0, 0)), result.predicted[component]
+        assert size == pytest.approx(model.bytes, rel=TOLERANCE), f"\n{result}"
+        fewest = (1 - TOLERANCE) * model.frames
+        if setup.colocated and component == "Slice replication":
+            fewest = 2 * setup.exchange.links  # slices that close together share a message
+        assert fewest <= frames <= (1 + TOLERANCE) * model.frames, f"\n{result}"
 
 
-@pytest.mark.parametrize("setup", [*SMALL_SETUPS, *LARGE_SETUPS], ids=str)
+@pytest.mark.parametrize("peers", [2, 3, 4, 8, 16])
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_replicas_add_nothing_to_the_traffic_of_ring_all_reduce(peers: int, replicas: int) -> None:
+    setup = Setup(peers, peers, replicas, peers, 1 << 24, "adam", colocated=True)
+    ring = 2 * (peers - 1) * 4 * setup.size
+    assert total(setup.predict(1.0)).bytes == pytest.approx(ring, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "setup", [setup for setup in (*SMALL_SETUPS, *LARGE_SETUPS) if not setup.codec], ids=str
+)
 def test_documented_formulas_are_those_of_the_model(setup: Setup) -> None:
     seconds, workers, slices = 0.25, setup.workers, setup.table.slices
     chains = [chain for _, chain in place(slices, ["host"] * setup.shards, setup.replicas)]
@@ -46,10 +59,11 @@ def test_documented_formulas_are_those_of_the_model(setup: Setup) -> None:
         "S": len({chain[0] for chain in chains}),
         "R": len(chains[0]),
         "M": setup.microbatches,
-        "N": workers + setup.shards + 1,
+        "N": len(setup.roles) + 1,
+        "x": 1 - setup.colocated / workers,
+        "y": 1 - setup.colocated * len(chains[0]) / workers,
         "n": slices,
         "B": 4 * setup.size,
-        "K": state_count(setup.optimizer),
         "T": setup.exchange.pushes,
         "L": len({chain[: i + 1] for chain in chains for i in range(1, len(chain))}),
         "r": reports,

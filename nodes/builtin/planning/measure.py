@@ -6,7 +6,7 @@ import os
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -19,7 +19,14 @@ from paramserver.base import Floats, Span, aligned, echo
 from paramserver.config import MAX_STEPS_PER_CALL, RunSpec, TableSpec, optimizer_spec
 from paramserver.monitor import CodecTimings, Timings
 from paramserver.shard import ErrorFeedback, SliceCodec
-from paramserver.training import CALL_SECONDS, Compute, LocalCompute, LocalSteps, MicrobatchInfo
+from paramserver.training import (
+    CALL_SECONDS,
+    Compute,
+    LocalCompute,
+    LocalSteps,
+    MicrobatchInfo,
+    Transfers,
+)
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_optimizer_device
@@ -47,6 +54,19 @@ class _LocalBlobs:
         """Ignore a progress report, which is not needed while timing a step locally."""
 
 
+@dataclass
+class _Segments:
+    """Records the sizes of the parts in which a model finishes its gradient. Implements `Transfers`."""
+
+    sizes: list[int] = field(default_factory=list)
+
+    def wait_for_weights(self, start: int, stop: int) -> None:
+        """Return at once, because the weights are all there."""
+
+    def gradient_ready(self, start: int, stop: int) -> None:
+        self.sizes.append(stop - start)
+
+
 def measure_step(variants: Variants) -> tuple[str, Timings]:
     """Return the name of the recipe's device, and its timings. Takes a few seconds.
 
@@ -72,6 +92,9 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
         gradients.append((size, _time(_gradient(compute, spec, size, weights, out), seconds)))
         if gradients[-1][1] > MAX_GRADIENT_SECONDS:
             break
+    segments = _Segments()
+    if spec.mode == "gradient":
+        _gradient(compute, spec, gradients[0][0], weights, out, segments)()
     del compute  # the device need not hold two models
     (size, gradient), overhead = gradients[-1], 0.0
     if local := next((one.spec for one in variants.usable if one.spec.local_optimizer), None):
@@ -95,6 +118,7 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
         add=scale * _time(partial(np.add, values, weights[: len(values)], out=out[: len(values)])),
         codecs={name: _time_codec(table, runner, values, scale) for name, table in tables.items()},
         contention=1 / len(os.sched_getaffinity(0)) if info.type in ("cpu", "numpy") else 0.0,
+        overlap=1 - max(segments.sizes, default=spec.table.size) / spec.table.size,
     )
 
 
@@ -123,7 +147,12 @@ def _samples(calls: Sequence[Callable[[], object]], seconds: float) -> list[list
 
 
 def _gradient(
-    compute: Compute, spec: RunSpec, size: int, weights: Floats, out: Floats
+    compute: Compute,
+    spec: RunSpec,
+    size: int,
+    weights: Floats,
+    out: Floats,
+    transfers: Transfers | None = None,
 ) -> Callable[[], object]:
     """Return a function that computes the gradient of the next minibatch on each call.
 
@@ -134,9 +163,8 @@ def _gradient(
     def call() -> object:
         start = (step := next(steps)) % max(spec.examples // size, 1) * size
         span = start, min(start + size, spec.examples)
-        return compute.gradient(
-            weights, spec.epochs - 1, *span, out, MicrobatchInfo(step, 0, 1, size)
-        )
+        info = MicrobatchInfo(step, 0, 1, size, transfers=transfers)
+        return compute.gradient(weights, spec.epochs - 1, *span, out, info)
 
     return call
 

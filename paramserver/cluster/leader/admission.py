@@ -28,6 +28,8 @@ ROUND_COPIES = 2
 """The extra copies of a slice that DiLoCo needs: one for the open round, and one for the round that is
 being applied.
 """
+STAGED_COPIES = 2
+"""The most memory that a shard uses for staged sums, as a multiple of the whole table's weights."""
 MAX_IMBALANCE = 2
 """Slices that a shard may hold beyond its share of a balanced table."""
 
@@ -95,6 +97,16 @@ def checkpoint_bytes(spec: TableSpec) -> int:
     return spec.size * ITEMSIZE * (1 + state_count(spec.optimizer.name))
 
 
+def gradient_bytes(spec: TableSpec, primaries: int) -> int:
+    """Estimate the memory that BSP steps between hosts add on all of a table's primaries, in bytes.
+
+    The primaries keep the summed gradient until their backups have replayed it. Without compression,
+    they also hold the sums that workers have staged: one per microbatch, as far as there is room.
+    """
+    staged = 0 if spec.compression else min(spec.microbatches, STAGED_COPIES * primaries)
+    return spec.size * ITEMSIZE * (1 + staged) if spec.has_dense_steps else 0
+
+
 def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, frozenset[Member]]:
     """Return the available shards that each table of a map should not use, by table name.
 
@@ -152,13 +164,16 @@ def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int
 def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
     """Estimate the extra bytes that a table's primaries need in total, beyond `table_bytes`.
 
-    They hold the state for checkpoints, compression and DiLoCo rounds, if the table uses these.
+    They hold the state for checkpoints, compression and DiLoCo rounds, if the table uses these, and
+    the gradients of BSP steps between hosts.
     """
     entry = cluster_map.tables[name]
     is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
     size = shadow_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
     if any(run.table_name == name and run.diloco is not None for run in view.runs.values()):
         size += ROUND_COPIES * ITEMSIZE * entry.spec.size
+    if len({peer.member.host for peer in view.present.values() if peer.roles}) > 1:
+        size += gradient_bytes(entry.spec, len({block.chain[0] for block in entry.blocks}))
     return size
 
 

@@ -32,6 +32,10 @@ NEGLIGIBLE_COMPUTE = 0.1
 
 Noise then makes equal workers seem unequal, so the scheduler may leave some of them out.
 """
+FORWARD_SHARE = 1 / 3
+"""The forward pass's share of the time of a gradient."""
+CHECKSUM_PASSES = 2
+"""Copying and hashing a step's result on a replica takes about as long as this many additions."""
 OUTER_STEP_PASSES = 6
 """DiLoCo's outer step and its checksum take about as long as this many additions."""
 
@@ -60,6 +64,13 @@ class _Time(dict[Bottleneck, float]):
     @property
     def seconds(self) -> float:
         return sum(self.values())
+
+    def hidden_by(self, seconds: float, overlap: float) -> _Time:
+        """Return what is left of this time if it is pipelined with another stage of ``seconds``.
+
+        The fraction ``overlap`` of the shorter stage runs during the longer one.
+        """
+        return self * (1 - overlap * min(seconds / self.seconds, 1)) if self.seconds else self
 
 
 def _longest(*times: _Time) -> _Time:
@@ -186,6 +197,11 @@ class _Costs:
         forwarded = max(self._hops * exchange.primaries / cluster.shards, min(self._hops, 1))
         self._hop = exchange.share * exchange.replicated / link.rate
         self._replication = forwarded * self._hop
+        self._table_bytes = table.size * ITEMSIZE
+        # The part of the pulls from other machines that remains when backups serve weights.
+        self._pulling = exchange.remote_pulls / exchange.remote_pushes if exchange.served else 1.0
+        overlaps = exchange.by_slice and spec.mode == "gradient" and not exchange.compressed
+        self._overlap = min(timings.overlap, 1 - 1 / exchange.slices) if overlaps else 0.0
 
     def has_negligible_compute(self) -> bool:
         """Return True if a BSP microbatch takes far less time than a worker's push and pull."""
@@ -201,30 +217,64 @@ class _Costs:
     def bsp(self) -> _Pace:
         """Predict the speed of a BSP run.
 
-        Each step computes, pushes, updates and pulls in turn, and its replication overlaps with the
-        next step.
+        Each step computes, pushes, updates and gets the new weights, and these phases partly overlap.
+        Replication is a part of the last phase if backups serve the weights. Otherwise it runs during
+        the next step.
         """
         spec, timings, exchange = self._spec, self._timings, self._exchange
         count, pushes = exchange.microbatches, exchange.pushes / self._workers
         microbatch = self._microbatch()
         own = math.ceil(count / self._workers)
         compute = own * microbatch + (own - pushes) * timings.add
-        trips = 1 + (spec.table.compression is not None)
-        trips += spec.table.optimizer.clip_norm is not None and exchange.primaries > 1
-        update = exchange.share * (timings.update + (exchange.pushes - 1) * timings.add)
-        decoded = exchange.share * min(exchange.pushes, 2) * self._codec.decode
-        coding = (pushes + exchange.share) * self._codec.encode + self._codec.decode + decoded
-        shard = self._shard_work(trips * self._workers, exchange.pushes - 1, shadows=0)
-        transfer = _longest(self._transfer() * (pushes + 1), shard)
-        # The replies share the shard's link with the start of the replication.
-        flows = max(exchange.links / exchange.primaries, 1) / max(self._workers - 1, 1)
-        shared = min(self._replication, flows * self._shard_arrays * self._array)
-        path = _Time(compute=compute, requests=self._overhead(trips, pushes), codec=coding)
-        path += _Time({"replication": shared, "shard CPU": update}) + transfer
-        path += self._trip * (trips + RESTART_TRIPS)
+        clips = spec.table.optimizer.clip_norm is not None
+        trips = 1 + (exchange.compressed and exchange.remote_pulls > 0)
+        trips += clips and (exchange.slices if exchange.by_slice else exchange.primaries) > 1
+        requests = trips * (exchange.share * exchange.slices if exchange.by_slice else 1)
+        updates = timings.update + (exchange.pushes - 1) * timings.add
+        decodes = min(exchange.pushes, 2)
+        if exchange.served:  # the workers wait for the backups' replays too
+            updates += self._hops * timings.update
+            updates += exchange.replicas * CHECKSUM_PASSES * timings.add
+            decodes += self._hops * exchange.pushes * (exchange.replicated < self._table_bytes)
+        coding = (pushes + exchange.share * bool(exchange.remote_pulls)) * self._codec.encode
+        coding += (exchange.remote_pulls + exchange.share * decodes) * self._codec.decode
+        work = _Time(compute=compute, requests=self._overhead(requests, pushes), codec=coding)
+        update = _Time({"shard CPU": exchange.share * updates})
+        shard = self._shard_work(requests * self._workers, exchange.pushes - 1, shadows=0)
+        transfers = _longest(
+            self._bsp_transfers(microbatch, pushes, clips=clips), shard * (1 - self._overlap)
+        )
+        path = work + update + transfers + self._trip * (trips + RESTART_TRIPS)
+        busy = work + (update + shard) * (timings.contention * self._colocated * self._overlap)
         replication = self._shard_link(pushes) + self._chain(1) + self._trip * RESTART_TRIPS
         examples = spec.examples / math.ceil(spec.examples / (spec.batch_size * spec.local_steps))
-        return _Pace(exchange, _longest(path, replication), count * microbatch, examples)
+        time = _longest(path, busy, shard, replication)
+        return _Pace(exchange, time, count * microbatch, examples)
+
+    def _bsp_transfers(self, microbatch: float, pushes: float, *, clips: bool) -> _Time:
+        """Predict for how long the workers of a BSP step wait for the links.
+
+        Args:
+            microbatch: The seconds of one microbatch. A worker's last backward pass hides a part of
+                its push, and its first forward pass a part of the weights' return.
+            pushes: The number of table-sized arrays that each worker pushes.
+            clips: True if no slice is updated before all have arrived.
+        """
+        exchange, overlap = self._exchange, self._overlap
+        push, back = self._transfer() * pushes, self._transfer() * self._pulling
+        if exchange.served:
+            back += _Time(replication=self._replication)
+        else:  # the replies share the shard's link with the start of the replication
+            flows = max(exchange.links / exchange.primaries, 1) / max(self._workers - 1, 1)
+            back += _Time(
+                replication=min(self._replication, flows * self._shard_arrays * self._array)
+            )
+        push = push.hidden_by((1 - FORWARD_SHARE) * microbatch, overlap)
+        back = back.hidden_by(FORWARD_SHARE * microbatch, overlap)
+        if exchange.by_slice and not (self._colocated or exchange.compressed or clips):
+            # A dedicated shard returns its first slices while it still receives the later ones.
+            back = back.hidden_by(push.seconds, 1 - 1 / (exchange.share * exchange.slices))
+        return push + back
 
     def asynchronous(self) -> _Pace:
         """Predict the speed of an SSP or ASP run.
@@ -287,7 +337,7 @@ class _Costs:
         Such pauses occur at the start of the run and before each validation.
         """
         spec, exchange = self._spec, self._exchange
-        pull = self._transfer() * (spec.table.size * ITEMSIZE / exchange.pulled) + self._trip
+        pull = self._transfer() * (self._table_bytes / exchange.pulled) + self._trip
         pause = pull + self._trip * 2 * exchange.replicas + self._chain(0)
         if spec.diloco is not None:  # the last pushes of an epoch do not overlap its steps
             pause += self._shard_link(1) + self._transfer() + self._trip * 2
@@ -305,10 +355,13 @@ class _Costs:
         """
         own = (1 - self._exchange.share) * self._array if self._exchange.local_workers else 0.0
         served = self._shard_arrays * self._array
-        outgoing = _Time({"shard link": served + pushes * own}, replication=self._replication)
+        outgoing = _Time(
+            {"shard link": self._pulling * served + pushes * own}, replication=self._replication
+        )
         backs_up = self._exchange.primaries == self._exchange.cluster.shards
         incoming = _Time(
-            {"shard link": pushes * served + own}, replication=backs_up * self._replication
+            {"shard link": pushes * served + self._pulling * own},
+            replication=backs_up * self._replication,
         )
         worker = _Time({"worker link": pushes * self._worker_arrays * self._array})
         return _longest(worker, outgoing, incoming)
@@ -321,26 +374,26 @@ class _Costs:
         hops = max(self._hops - done, 0)
         return _Time(replication=hops * self._hop, latency=self._hops * self._link.round_trip)
 
-    def _shard_work(self, requests: int, pushes: int, *, shadows: int) -> _Time:
+    def _shard_work(self, requests: float, pushes: int, *, shadows: int) -> _Time:
         """Estimate a shard's CPU time to serve requests, decode pushes and compress pulls.
 
         ``shadows`` is the number of times that the shard compresses its slices for pulls.
         """
         exchange, codec = self._exchange, self._codec
-        moved = self._shard_arrays * exchange.pulled * (1 + pushes / self._workers)
+        moved = self._shard_arrays * exchange.pulled * (self._pulling + pushes / self._workers)
         moved += 2 * self._replication * self._link.rate
         return _Time(
             {"shard CPU": requests * REQUEST_SECONDS + moved * BYTE_SECONDS},
             codec=exchange.share * (pushes * codec.decode + shadows * codec.encode),
         )
 
-    def _overhead(self, requests: int, pushes: float) -> float:
+    def _overhead(self, requests: float, pushes: float) -> float:
         """Predict the CPU time that a worker spends on sending and receiving messages.
 
         The worker sends ``requests`` requests to each primary, and pushes ``pushes`` table-sized
         arrays.
         """
-        moved = self._worker_arrays * self._exchange.pulled * (pushes + 1)
+        moved = self._worker_arrays * self._exchange.pulled * (pushes + self._pulling)
         return requests * self._exchange.primaries * REQUEST_SECONDS + moved * BYTE_SECONDS
 
     def _background(self, shard: _Time) -> _Time:

@@ -52,6 +52,8 @@ class Timings:
         codecs: The timings of each compression codec, by the codec's name.
         contention: The fraction of the peer's other work that delays its computation: 1 on a
             single core, and 0 on a GPU.
+        overlap: The fraction of the weights that can be in transit while the model computes other
+            layers: all but the largest part that it announces at once, or 0 if it announces none.
     """
 
     gradients: tuple[tuple[int, float], ...]
@@ -60,6 +62,7 @@ class Timings:
     add: float
     codecs: Mapping[str, CodecTimings]
     contention: float
+    overlap: float = 0.0
 
     def gradient(self, examples: float) -> float:
         """Return the seconds that a gradient of this many examples takes.

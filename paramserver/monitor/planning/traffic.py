@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -13,10 +13,10 @@ from paramserver.base import (
     Span,
     report_interval,
 )
-from paramserver.cluster import BACKUP_FANOUT
+from paramserver.cluster import BACKUP_FANOUT, MAX_STRIPES
 from paramserver.config import DEFAULT_TIMEOUT, ITEMSIZE, TableSpec, subtrees
 from paramserver.shard import MAX_SHADOWS, SliceCodec
-from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES
+from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, STEP_LANES
 from paramserver_kernels.engine.optimizer import state_count
 
 
@@ -63,7 +63,10 @@ class Exchange:
         pushes: The total number of arrays that the workers push.
         pushed: The bytes of one such array.
         pulled: The bytes of one pull.
-        replicated: The bytes that each replica sends to the next.
+        replicated: The bytes that a replica sends to the next, on average over a chain.
+        by_slice: True for dense BSP steps between machines. They have a request for each slice, and a
+            backup serves the weights to the worker on its machine.
+        compressed: True if the pushes are compressed.
     """
 
     cluster: Cluster
@@ -74,6 +77,8 @@ class Exchange:
     pushed: float
     pulled: float
     replicated: float
+    by_slice: bool
+    compressed: bool
 
     @property
     def primaries(self) -> int:
@@ -94,6 +99,25 @@ class Exchange:
     def local_workers(self) -> int:
         """The number of workers that run on the same machine as a primary."""
         return min(self.workers, self.primaries) if self.cluster.colocated else 0
+
+    @property
+    def served(self) -> float:
+        """The mean number of workers that get a slice's weights from a backup on their machine."""
+        cluster = self.cluster
+        if not (self.by_slice and cluster.colocated and self.replicas > 1):
+            return 0.0
+        others = min(self.workers, cluster.shards) - self.local_workers / self.primaries
+        return (self.replicas - 1) * others / (cluster.shards - 1)
+
+    @property
+    def remote_pushes(self) -> float:
+        """The fraction of the pushed bytes that leave the worker's machine."""
+        return 1 - self.local_workers / (self.workers * self.primaries)
+
+    @property
+    def remote_pulls(self) -> float:
+        """The fraction of the workers' weights that come from another machine."""
+        return max(self.remote_pushes - self.served / self.workers, 0.0)
 
     @property
     def links(self) -> int:
@@ -126,9 +150,18 @@ def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: boo
     else:
         replicated *= min(workers, 2)  # pushes that arrive during a batch share the next one
         pulled = pulled if workers <= MAX_SHADOWS else size
-    return Exchange(
-        cluster, workers, table.slices, microbatches, pushes, pushed, pulled, replicated
+    by_slice, compressed = table.has_dense_steps and cluster.machines > 1, bool(table.compression)
+    sizes = pushed, pulled, size if by_slice else replicated  # backups replay a step from its sum
+    exchange = Exchange(
+        cluster, workers, table.slices, microbatches, pushes, *sizes, by_slice, compressed
     )
+    hops, clamps = exchange.replicas - 1, table.optimizer.clip_value is not None
+    if by_slice and compressed and hops and pushes <= MAX_ENCODED_PUSHES and not clamps:
+        # The worker beside the first backup hands its own pushes to that backup.
+        first = pushes * pushed * (1 - exchange.served / hops / workers)
+        if first < size:
+            return replace(exchange, replicated=(first + (hops - 1) * pushes * pushed) / hops)
+    return exchange
 
 
 @lru_cache(maxsize=1024)
@@ -146,15 +179,21 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
     """
     workers, primaries, slices = exchange.workers, exchange.primaries, exchange.slices
     backups, peers = exchange.replicas - 1, exchange.cluster.machines + 1
-    remote = 1 - exchange.local_workers / (workers * primaries)
     reports = workers / report_interval(workers)
     timers = (workers * HEARTBEATS_PER_TIMEOUT + LIVENESS_CHECKS_PER_TIMEOUT) / DEFAULT_TIMEOUT
     commands, polls = reports + timers, min(1 / seconds, 10)
     reported = 220 * reports + 38 * exchange.microbatches / seconds
-    arrays = exchange.pushes * exchange.pushed + workers * exchange.pulled
+    pushing, pulling = workers * exchange.remote_pushes, workers * exchange.remote_pulls
+    arrays = exchange.pushes * exchange.pushed * exchange.remote_pushes + pulling * exchange.pulled
+    requests, batches, metadata = pushing * primaries, exchange.links, 25
+    if exchange.by_slice:
+        stripes = min(slices, MAX_STRIPES) if primaries > 1 else 1
+        requests = pushing * slices + pulling * stripes * exchange.compressed
+        batches, metadata = min(STEP_LANES * exchange.links, backups * slices), 80
+    away = 1 - exchange.cluster.colocated / workers  # one worker shares the scheduler's peer
     per_second = {
-        "Reports": (2 * reports, reported),
-        "Heartbeats": (1.6 * workers, 85 * workers),
+        "Reports": (2 * reports * away, reported * away),
+        "Heartbeats": (1.6 * workers * away, 85 * workers * away),
         "Scheduler replication": (
             2 * backups * commands / (1 + backups * commands * round_trip),
             backups * reported,
@@ -164,11 +203,10 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
     }
     return {
         "Gradients and weights": Cost(
-            2 * workers * primaries * remote,
-            (arrays + workers * (140 * primaries + 23 * slices)) * remote,
+            2 * requests, arrays + 140 * requests + 23 * slices * pushing
         ),
         "Slice replication": Cost(
-            2 * exchange.links, backups * (exchange.replicated + 25 * slices) + 100 * exchange.links
+            2 * batches, backups * (exchange.replicated + metadata * slices) + 100 * batches
         ),
         **{component: Cost(a * seconds, b * seconds) for component, (a, b) in per_second.items()},
     }

@@ -20,7 +20,7 @@ import math
 from typing import NamedTuple
 
 from paramserver.base import Floats, PeerId
-from paramserver.cluster import TableEntry
+from paramserver.cluster import STAGED_COPIES, TableEntry
 from paramserver.shard.memory import Recycler
 
 MIN_CHARGE = 256
@@ -43,7 +43,7 @@ class Staging:
 
     def __init__(self, entry: TableEntry) -> None:
         self.attempt = entry.attempt
-        self._room = 2 * max(entry.spec.size, MIN_CHARGE)
+        self._room = STAGED_COPIES * max(entry.spec.size, MIN_CHARGE)
         self._step = 0
         self._bodies: dict[tuple[int, PeerId, int], _Staged] = {}
         self._copies = Recycler(math.inf)

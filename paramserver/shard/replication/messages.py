@@ -16,6 +16,11 @@ SNAPSHOT_ROWS = -1
 """The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
 MAX_ENCODED_PUSHES = 64
 """The maximum number of encoded pushes in a round or a step, all of which a backup has to decode."""
+STEP_LANES = 3
+"""The number of messages with BSP steps that may be in flight to a successor on another host.
+
+With only one, the link would be idle while the successor replays a step.
+"""
 
 
 class EntryKind(IntEnum):

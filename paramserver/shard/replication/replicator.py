@@ -61,6 +61,7 @@ from paramserver.shard.replication.batching import (
 from paramserver.shard.replication.leases import LeaseRenewer
 from paramserver.shard.replication.messages import (
     SNAPSHOT_ROWS,
+    STEP_LANES,
     ConfirmChains,
     ConfirmChainsReply,
     CountSlices,
@@ -88,11 +89,6 @@ CATCH_UP_POLL_INTERVAL = 0.2
 """Seconds between checks of whether a successor has caught up.
 
 Each move of a slice waits for such a check, so this also limits how fast the leader rebalances.
-"""
-STEP_LANES = 3
-"""The number of messages with BSP steps that may be in flight to a successor on another host.
-
-With only one, the link would be idle while the successor replays a step.
 """
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.config.spec.table import CodecName, Compression, Optimizer, TableSpec
 from paramserver.monitor.planning.traffic import Cluster, Cost, Exchange, exchange_of, traffic
 from paramserver_kernels.engine.optimizer import OptimizerName
 from tests.harness.simulation.network import MAX_LATENCY, MIN_LATENCY
@@ -14,7 +14,7 @@ ROUND_TRIP = MIN_LATENCY + MAX_LATENCY
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """A run on dedicated shards and equal workers.
+    """A run on equal workers, in which each peer has a host of its own.
 
     Attributes:
         workers: The number of workers.
@@ -24,6 +24,8 @@ class Setup:
         size: Elements of the table.
         optimizer: The name of the optimizer.
         min_slice_bytes: See `paramserver.config.spec.table.TableSpec`.
+        colocated: True if the first peers are both shards and workers.
+        codec: The compression, if any.
     """
 
     workers: int
@@ -33,10 +35,14 @@ class Setup:
     size: int = 1 << 14
     optimizer: OptimizerName = "sgd"
     min_slice_bytes: int | None = 4096
+    colocated: bool = False
+    codec: CodecName | None = None
 
     def __str__(self) -> str:
         return (
             f"W{self.workers}-S{self.shards}-R{self.replicas}-M{self.microbatches}-{self.optimizer}"
+            + "-colocated" * self.colocated
+            + (f"-{self.codec}" if self.codec else "")
         )
 
     @property
@@ -48,12 +54,20 @@ class Setup:
             microbatches=self.microbatches,
             optimizer=Optimizer(name=self.optimizer, learning_rate=1.0),
             min_slice_bytes=self.min_slice_bytes,
+            compression=self.codec and Compression(codec=self.codec),
         )
+
+    @property
+    def roles(self) -> list[tuple[bool, bool]]:
+        """For each peer, whether it is a shard and whether it is a worker."""
+        peers = self.exchange.cluster.machines
+        first = 0 if self.colocated else self.shards
+        return [(i < self.shards, first <= i < first + self.workers) for i in range(peers)]
 
     @property
     def exchange(self) -> Exchange:
         """One step."""
-        cluster = Cluster(self.workers, self.shards, self.replicas)
+        cluster = Cluster(self.workers, self.shards, self.replicas, self.colocated)
         return exchange_of(self.table, cluster, self.workers, rounds=False)
 
     def predict(self, seconds: float) -> dict[str, Cost]:

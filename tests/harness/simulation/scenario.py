@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from paramserver.base.identity import Consistency
-from paramserver.cluster.leader.admission import checkpoint_bytes, table_bytes
+from paramserver.cluster.leader.admission import checkpoint_bytes, gradient_bytes, table_bytes
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
@@ -227,6 +227,7 @@ def with_hosts(rng: Random, scenario: Scenario) -> Scenario:
         _memory_of(new.table, scenario.replicas) - _memory_of(old.table, scenario.replicas)
         for old, new in zip(runs, changed, strict=True)
     )
+    growth += max(gradient_bytes(run.table, 1) for run in changed)
     return replace(
         scenario,
         members=members,

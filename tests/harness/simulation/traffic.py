@@ -24,10 +24,17 @@ from tests.harness.simulation.training import SimulatedRun
 
 TOLERANCE = 0.1
 SMALL_SETUPS = (
-    Setup(workers=2, shards=1, replicas=1, microbatches=2),
+    Setup(workers=2, shards=2, replicas=2, microbatches=2, optimizer="adam", colocated=True),
     Setup(workers=3, shards=2, replicas=2, microbatches=9, optimizer="adam"),
     Setup(workers=4, shards=4, replicas=3, microbatches=16),
     Setup(workers=16, shards=3, replicas=2, microbatches=16, min_slice_bytes=None),
+    Setup(workers=2, shards=1, replicas=1, microbatches=2),
+    Setup(workers=4, shards=4, replicas=2, microbatches=4, optimizer="adam", colocated=True),
+    Setup(workers=4, shards=4, replicas=3, microbatches=4, optimizer="adam", colocated=True),
+    Setup(workers=2, shards=2, replicas=2, microbatches=2, colocated=True, codec="int8"),
+    Setup(workers=4, shards=4, replicas=2, microbatches=4, colocated=True, codec="int8"),
+    Setup(workers=4, shards=4, replicas=3, microbatches=4, colocated=True, codec="int8"),
+    Setup(workers=2, shards=2, replicas=2, microbatches=2, codec="int8"),
 )
 LARGE_SETUPS = (
     Setup(workers=32, shards=16, replicas=2, microbatches=96, optimizer="adam"),
@@ -41,6 +48,9 @@ TIMEOUT = 120.0
 """Virtual seconds for starting the cluster and training."""
 COMPONENTS = {
     "PushSums": "Gradients and weights",
+    "StageSums": "Gradients and weights",
+    "PullBackup": "Gradients and weights",
+    "Pull": "Gradients and weights",
     "ReplicateSlices": "Slice replication",
     "Report": "Reports",
     "Heartbeat": "Heartbeats",
@@ -117,11 +127,12 @@ async def _measure(
     fabric = Fabric(loop, Trace())
     cluster = Cluster(
         fabric,
-        [(True, False)] * setup.shards + [(False, True)] * setup.workers,
+        setup.roles,
         timeout=spec.timeout,
         recovery_timeout=spec.recovery_timeout,
         work=0.001,
         replicas=setup.replicas,
+        hosts=[f"host-{index}" for index in range(len(setup.roles))],
     )
     cluster.host.start()
     host = await cluster.host.running()
@@ -152,6 +163,8 @@ async def _measure(
     costs: dict[str, Cost] = {}
     for request, traffic in fabric.traffic.items():
         frames, size = costs.get(component := COMPONENTS.get(request, OTHER), (0, 0))
-        costs[component] = Cost(frames + traffic.frames / STEPS, size + traffic.bytes / STEPS)
+        if request != "StageSums":  # the model counts the staged bytes, but not their frames
+            frames += traffic.frames / STEPS
+        costs[component] = Cost(frames, size + traffic.bytes / STEPS)
     await cancel_and_wait(training)
     return costs, (end - start) / STEPS

@@ -129,7 +129,8 @@ def test_changes_of_the_cluster_are_suggested_if_they_help() -> None:
 
     assert "16 shards" in changes(Cluster(16, 1, 1))
     assert "replicas" not in changes(Cluster(16, 1, 2))
-    assert "cluster.replicas=1" in changes(Cluster(4, 4, 2, colocated=True))
+    assert "replicas" not in changes(Cluster(4, 4, 2, colocated=True)), "backups serve the weights"
+    assert "cluster.replicas=1" in changes(Cluster(4, 4, 2))
 
 
 @pytest.mark.parametrize("cluster", [Cluster(10_000, 1, 2), Cluster(10_000, 10_000, 2, True)])

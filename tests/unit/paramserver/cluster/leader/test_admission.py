@@ -131,6 +131,15 @@ def test_views_and_rounds_need_memory() -> None:
     assert [reason.split()[4] for _, reason, _ in cluster.queue] == ["3.0", "6.0", "5.0"]
 
 
+@pytest.mark.parametrize(("microbatches", "needs"), [(1, "5.0"), (2, "6.0"), (8, "6.0")])
+def test_steps_between_hosts_need_memory_for_gradients(microbatches: int, needs: str) -> None:
+    table = TableSpec(size=MIB // 4, consistency="bsp", microbatches=microbatches)
+    cluster = Cluster(1, memory=MIB)
+    cluster.runs["run"] = RunSpec(name="run", table=table, examples=8, batch_size=8)
+    cluster.settle()
+    assert f"(needs {needs} MiB" in cluster.queue[0][1]
+
+
 def test_run_waits_for_memory_that_runs_and_tables_hold() -> None:
     cluster = Cluster(4, memory=10 * MIB)
     shard = cluster.present["shard"].member

@@ -22,6 +22,7 @@ FAST = Link(rate=1e6 * BYTES, round_trip=0.0)
 TIMINGS = Timings(((1, 0.01), (100, 1.0)), 0.0, 0.0, 0.0, {"bf16": CodecTimings()}, contention=0.0)
 """A minibatch takes one second, and nothing else takes time."""
 BF16 = Compression(codec="bf16")
+ADAM = Optimizer(name="adam")
 
 
 @pytest.fixture(autouse=True)
@@ -65,23 +66,20 @@ def test_one_machine_only_computes() -> None:
     ("spec", "cluster", "link", "seconds", "bottleneck"),
     [
         (bsp(4), Cluster(4, 4, 1), FAST, 0.25, "compute"),
-        (bsp(4), Cluster(4, 4, 1), LINK, 0.25 + 2, "worker link"),
-        (bsp(4), Cluster(4, 1, 1), Link(20 * BYTES, 0), 0.25 + 0.4, "shard link"),
+        # Only a dedicated shard's last slice returns after the push, unless the update needs them all.
+        (bsp(4), Cluster(4, 4, 1), LINK, 0.25 + 1 + 1 / 4, "worker link"),
+        (bsp(4, optimizer=Optimizer(clip_norm=1)), Cluster(4, 4, 1), LINK, 0.25 + 2, "worker link"),
+        (bsp(4), Cluster(4, 1, 1), Link(10 * BYTES, 0), 0.25 + 0.4 + 0.4 / 16, "shard link"),
         # Workers that would only delay the step are left out.
-        (bsp(4), Cluster(4, 1, 1), LINK, 1 + 2, "worker link"),
+        (bsp(4), Cluster(4, 1, 1), Link(BYTES / 2, 0), 1 + 2 + 2 / 16, "worker link"),
         (bsp(4), Cluster(4, 4, 1, colocated=True), LINK, 0.25 + 1.5, "worker link"),
-        (bsp(2), Cluster(4, 4, 1), LINK, 0.5 + 2, "worker link"),
+        (bsp(2), Cluster(4, 4, 1), LINK, 0.5 + 1 + 1 / 4, "worker link"),
         (bsp(4, compression=BF16), Cluster(4, 4, 1), LINK, 0.25 + 1, "worker link"),
         (bsp(4), Cluster(4, 4, 1), FAST._replace(round_trip=1), 0.25 + 1, "latency"),
         (bsp(4, compression=BF16), Cluster(4, 4, 1), FAST._replace(round_trip=1), 2.25, "latency"),
-        # Each link carries half of a push, of a pull, and of the weights with two moments.
-        (
-            bsp(2, optimizer=Optimizer(name="adam")),
-            Cluster(2, 2, 2, True),
-            LINK,
-            2.5,
-            "replication",
-        ),
+        # The backups' gradients take the place of the weights, whatever the optimizer.
+        (bsp(4, optimizer=ADAM), Cluster(4, 4, 2, True), LINK, 0.25 + 1.5, "worker link"),
+        (bsp(4, compression=BF16), Cluster(4, 4, 2, True), LINK, 0.25 + 7 / 8, "worker link"),
         # The worker beside the only slice is faster alone.
         (bsp(4, size=1000), Cluster(4, 4, 1, colocated=True), Link(1e3, 0), 1, "compute"),
         (run({}), Cluster(4, 4, 1), FAST, 0.25, "compute"),
@@ -98,6 +96,20 @@ def test_step_and_bottleneck(
     assert step(predict(spec, cluster, link, TIMINGS)) == (seconds, bottleneck)
 
 
+@pytest.mark.parametrize(
+    ("spec", "speed", "seconds"),
+    [
+        # The backward pass takes 1/3 s and the forward pass 1/6 s, and each direction 0.5 s / speed.
+        (bsp(2), 1, 0.5 + 1 - 0.75 * 0.5),
+        (bsp(2), 10, 0.5 + 0.25 * 0.1),
+        (bsp(2, compression=BF16), 1, 0.5 + 0.5),
+    ],
+)
+def test_passes_hide_uncompressed_transfers(spec: RunSpec, speed: float, seconds: float) -> None:
+    timings, link = replace(TIMINGS, overlap=0.75), Link(speed * BYTES, 0.0)
+    assert step(predict(spec, Cluster(2, 2, 2, True), link, timings))[0] == seconds
+
+
 def test_slow_codec_is_the_bottleneck() -> None:
     timings = replace(TIMINGS, codecs={"bf16": CodecTimings(encode=4.0)})
     prediction = predict(bsp(4, compression=BF16), Cluster(4, 4, 1), FAST, timings)
@@ -110,6 +122,8 @@ def test_bytes_are_per_minibatch_in_every_mode() -> None:
 
     assert arrays(bsp(4), Cluster(4, 4, 2)) == 8 + 1
     assert arrays(bsp(4), Cluster(4, 4, 1, colocated=True)) == 6
+    assert arrays(bsp(4, optimizer=ADAM), Cluster(4, 4, 2)) == 8 + 1
+    assert arrays(bsp(2, compression=BF16), Cluster(2, 2, 2, colocated=True)) == 1
     assert arrays(run({}), Cluster(4, 4, 1)) == 2
     assert arrays(run({"compression": BF16}), Cluster(32, 16, 1)) == 1
     assert arrays(run({"compression": BF16}), Cluster(33, 16, 1)) == 1.5, "too many views"
