@@ -34,7 +34,7 @@ def test_traffic_matches_the_cost_model(setup: Setup) -> None:
         (frames, size), model = result.measured.get(component, (0, 0)), result.predicted[component]
         assert size == pytest.approx(model.bytes, rel=TOLERANCE), f"\n{result}"
         fewest = (1 - TOLERANCE) * model.frames
-        if setup.colocated and component == "Slice replication":
+        if component == "Slice replication":
             fewest = 2 * setup.exchange.links  # slices that close together share a message
         assert fewest <= frames <= (1 + TOLERANCE) * model.frames, f"\n{result}"
 

@@ -8,12 +8,15 @@ import random
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
 from paramserver.config.spec.run import RunSpec
 from paramserver.monitor.planning.traffic import Cost, total
 from paramserver.shard.messages import PushSums
+from tests.harness.simulation import arithmetic
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.cost_model import Setup
 from tests.harness.simulation.loop import MAX_CALLBACKS, InvariantViolation, SimulatedLoop
@@ -88,16 +91,25 @@ class Comparison:
         return "\n".join(lines)
 
 
+class _FastShardsLoop(SimulatedLoop):
+    """A loop on which a shard's updates do not take the compute time of the worker in its process."""
+
+    def run_in_executor(self, executor: Any, *call: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        is_applier = getattr(executor, "_thread_name_prefix", None) == "applier"
+        return super().run_in_executor(None if is_applier else executor, *call)
+
+
 def compare(setup: Setup) -> Comparison:
     """Train with real peers in the simulator, and compare their traffic with the model.
 
     Raises:
         InvariantViolation: The run ended or stalled.
     """
-    loop = SimulatedLoop(0)
+    loop = _FastShardsLoop(0)
     loop.max_callbacks = MAX_CALLBACKS + 100 * setup.workers**2  # each peer reads every member
     random.seed(0)
-    with tempfile.TemporaryDirectory() as directory, suppress_echo():
+    equal_workers = mock.patch.object(arithmetic, "MAX_PAUSE", 0.0)
+    with tempfile.TemporaryDirectory() as directory, suppress_echo(), equal_workers:
         try:
             measured, seconds = loop.run_until_complete(_measure(setup, loop, Path(directory)))
         finally:
