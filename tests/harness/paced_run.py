@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
 from paramserver.base.identity import PeerId
@@ -71,6 +72,7 @@ class Shards:
     """
 
     crosses_hosts = False
+    router = SimpleNamespace(entry=SimpleNamespace(chain_version=1), unless=lambda _, work: work)
 
     undo: int | None = None
     pushes: list[Push] = field(default_factory=list)
