@@ -7,11 +7,11 @@ which handles pulls and pushes, and then read `slice`.
     service, messages   the request handlers, and the requests and replies that they exchange
     replies             the conditions that replies wait for, and the building of replies
     store, table        the shard's tables, and the interface of work on a table
-    slice               one slice's versions of the weights, and its optimizer state
+    slice               a slice's replicated state, and what its primary adds to that
     applier, jobs       the queue that runs work in order, and the arithmetic that it runs
     dedup               the detection of retried pushes, and the fencing of evicted workers
     pinning, loading    the snapshot of a slice for a checkpoint, and the loading of one
-    memory              the allocation and reuse of arrays
+    memory              the allocation and reuse of arrays, and the rule of who owns them
     dense/              updates of dense weights: BSP steps, and SSP and ASP pushes
     rows/               sparse tables
     rounds/             the outer step of DiLoCo

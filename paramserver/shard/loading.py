@@ -9,7 +9,6 @@ import numpy as np
 from paramserver.base import Floats
 from paramserver.config import RowBlock, slice_offsets
 from paramserver.errors import BadMessage, NonFinite, ShardFull
-from paramserver.shard.memory import allocate
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
@@ -91,13 +90,14 @@ def restore(
     start = 0
     for slice_, (n, step) in zip(slices, versions, strict=True):
         if slice_.current is None:
-            arrays = [allocate(slice_.size) for _ in range(1 + state_count(table.optimizer.name))]
+            count = 1 + state_count(table.optimizer.name)
+            arrays = [table.buffers.empty(slice_.size) for _ in range(count)]
             for i, array in enumerate(arrays):
                 array[:] = values[i, start : start + slice_.size] if i < len(values) else 0
             restored.append((slice_, arrays, n, step))
         start += slice_.size
-    for slice_, (weights, *state), n, step in restored:
-        slice_.restore(weights, tuple(state), n, step)
+    for slice_, arrays, n, step in restored:
+        slice_.restore(arrays, n, step)
         slice_.bounded = bounded  # or the first update would back up the optimizer state
     if table.replication is not None:
         table.replication.record([slice_ for slice_, *_ in restored], None)

@@ -1,23 +1,35 @@
-"""Array allocation and buffer pooling for a shard."""
+"""Allocates a shard's arrays, and reuses their memory.
+
+One rule says who owns a shard's arrays: an array is not overwritten while anybody else refers to it.
+A reader, such as a reply, a replication message or a checkpoint, simply keeps the array or a view of
+it. There is nothing to release, so a mistake can cost a copy, but cannot corrupt data.
+
+- Weights, gradients and solver vectors are written once. Their memory returns to its `ArrayPool` when
+  the last reference is gone.
+- Optimizer state is updated in place. Its readers get views from `lend`, and the next update moves to a
+  copy if such a view still exists.
+
+For example, a shard answers a pull with 16 MiB of weights, of which the socket takes 4 MiB at once. Two
+updates then replace these weights. Neither can get their memory from the pool, because the transport
+still has a view of it. The third update may, if the reply has been sent by then.
+
+The body of a request is not the shard's array: it is borrowed from the transport. See
+`paramserver.shard.dense.sums.HeldBody`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from weakref import WeakSet
 
 import numpy as np
 
 from paramserver.base import Floats, aligned
 from paramserver.errors import OutOfMemory
 
-MIN_RECYCLED_SIZE = 1 << 15
-"""The size, in elements, of the smallest array that a `Recycler` reuses (128 KiB).
+MIN_POOLED_SIZE = 1 << 15
+"""The size, in elements, of the smallest array that an `ArrayPool` reuses (128 KiB).
 
 From this size on, the C allocator may return a freed array's pages to the operating system.
-"""
-MAX_RECYCLED = 6
-"""The number of unused arrays of each size that a `Recycler` keeps by default.
-
-Six arrays hold the weights and the Adam state of two slices.
 """
 
 
@@ -35,17 +47,6 @@ def allocate(size: int) -> Floats:
         ) from error
 
 
-def copy_array(values: Floats) -> Floats:
-    """Return an aligned copy of an array.
-
-    Raises:
-        OutOfMemory: The allocation failed.
-    """
-    copy = allocate(values.size)
-    copy[:] = values
-    return copy
-
-
 def allocate_resident(size: int) -> Floats:
     """Return a zeroed array like `allocate`, whose pages have all been touched.
 
@@ -56,37 +57,14 @@ def allocate_resident(size: int) -> Floats:
     return array
 
 
-class Recycler:
-    """Allocates arrays, reusing the memory of earlier arrays that were garbage collected.
+class Loan:
+    """The ``base`` of an array and of all its views, which NumPy keeps alive for as long as they exist.
 
-    Writing to newly allocated memory takes three times as long, because of page faults. Unlike the
-    arrays of a `BufferPool`, these arrays need not be released explicitly. Up to ``capacity`` unused
-    arrays of each size are kept.
+    When it is collected, its ``memory`` goes back to the list ``free``, unless that list already has
+    ``capacity`` arrays.
     """
 
-    def __init__(self, capacity: float = MAX_RECYCLED) -> None:
-        self._capacity = capacity
-        self._free: dict[int, list[Floats]] = {}
-
-    def empty(self, size: int) -> Floats:
-        """Return an uninitialized, aligned array of ``size`` elements, or raise `OutOfMemory`."""
-        if size < MIN_RECYCLED_SIZE:
-            return allocate(size)
-        free = self._free.setdefault(size, [])
-        return np.asarray(_Loan(free.pop() if free else allocate(size), free, self._capacity))
-
-    def copy(self, values: Floats) -> Floats:
-        """Return an aligned copy of an array, or raise `OutOfMemory`."""
-        copy = self.empty(values.size)
-        copy[:] = values
-        return copy
-
-
-class _Loan:
-    """Owns the memory of a recycled array, and puts it back on the free list when it is collected.
-
-    NumPy keeps this object alive as the ``base`` of the array and of all its views.
-    """
+    __slots__ = ("__array_interface__", "__weakref__", "_capacity", "_free", "_memory")
 
     def __init__(self, memory: Floats, free: list[Floats], capacity: float) -> None:
         self._memory, self._free, self._capacity = memory, free, capacity
@@ -97,53 +75,40 @@ class _Loan:
             self._free.append(self._memory)
 
 
-class BufferPool:
-    """A pool of one table's unused slice buffers, keeping up to ``capacity`` of each size.
+def lend(array: Floats, loans: WeakSet[Loan]) -> Floats:
+    """Return a view of ``array``. ``loans`` is not empty as long as it or any view of it exists."""
+    loans.add(loan := Loan(array, [], 0))
+    return np.asarray(loan)
+
+
+class ArrayPool:
+    """Allocates arrays on the event loop, in the memory of earlier arrays that are no longer in use.
+
+    Writing to newly allocated memory takes three times as long, because of page faults.
 
     Attributes:
-        reserve: Extra buffers by size, allocated in advance to replace those that a checkpoint pins.
+        capacity: The number of unused arrays of each size that are kept.
+        reserve: Extra arrays by size, allocated in advance to replace those that a checkpoint holds.
     """
 
-    def __init__(self) -> None:
-        self.capacity = 0
+    def __init__(self, capacity: float = 0) -> None:
+        self.capacity = capacity
         self.reserve: dict[int, list[Floats]] = {}
         self._free: dict[int, list[Floats]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._free.values()))
 
-    def acquire(self, sizes: Iterable[int]) -> list[Floats]:
-        """Return one uninitialized array per element count in ``sizes``.
-
-        Raises:
-            OutOfMemory: An allocation failed; the pool is unchanged.
-        """
-        arrays: list[Floats] = []
-        reused: list[Floats] = []
-        try:
-            for size in sizes:
-                free = self._free.get(size) or self.reserve.get(size)
-                if free:
-                    reused.append(free.pop())
-                    arrays.append(reused[-1])
-                else:
-                    arrays.append(allocate(size))
-        except OutOfMemory:
-            for array in reused:
-                self.release(array)
-            raise
-        return arrays
+    def empty(self, size: int) -> Floats:
+        """Return an uninitialized, aligned array of ``size`` elements, or raise `OutOfMemory`."""
+        spare = self._free.get(size) or self.reserve.get(size)
+        memory = spare.pop() if spare else allocate(size)
+        if size < MIN_POOLED_SIZE:
+            return memory
+        return np.asarray(Loan(memory, self._free.setdefault(size, []), self.capacity))
 
     def copy(self, values: Floats) -> Floats:
-        """Return a copy of ``values``, in a preallocated buffer if one of that size is available."""
-        if not (reserved := self.reserve.get(values.size)):
-            return copy_array(values)
-        copy = reserved.pop()
+        """Return an aligned copy of an array, or raise `OutOfMemory`."""
+        copy = self.empty(values.size)
         copy[:] = values
         return copy
-
-    def release(self, array: Floats) -> None:
-        """Give an array back to the pool. Nothing may read the array afterward."""
-        free = self._free.setdefault(array.size, [])
-        if len(free) < self.capacity:
-            free.append(array)

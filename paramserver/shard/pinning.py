@@ -35,31 +35,28 @@ most ``MAX_VERSIONS``.
 class SliceSnapshot:
     """A slice's durable state after ``updates`` updates, at the start of BSP step ``step``.
 
-    ``tensors`` and ``rows`` do not change until ``release`` is called.
+    The ``tensors`` never change, and the ``rows`` do not change until `release` is called.
     """
 
     updates: int
     step: int
     tensors: Mapping[str, npt.NDArray[Any]]
-    release: Callable[[], None] = lambda: None
     rows: RowSnapshot | None = None
+
+    def release(self) -> None:
+        """Let later updates overwrite the snapshot's rows."""
+        if self.rows is not None:
+            self.rows.release()
 
 
 def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     """Return a slice's newest state without copying it. No update of the slice may be running."""
-    (weights,), state = slice_.pin_newest(previous=0), slice_.pin_state()
+    weights, state = slice_.weights, slice_.lend_state()
     rows = slice_.rows.pin() if slice_.rows is not None else None
-
-    def release() -> None:
-        slice_.unpin(weights)
-        slice_.unpin_state(state)
-        if rows is not None:
-            rows.release()
-
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
     # With a solver, a step ends when its gradient is stored, and the weights change only afterwards.
     step = max(weights.step, slice_.vectors.closed_steps)
-    return SliceSnapshot(weights.n, step, tensors, release, rows)
+    return SliceSnapshot(weights.n, step, tensors, rows)
 
 
 def load_snapshot(

@@ -74,27 +74,18 @@ def why_unreadable(table: ShardTable, slices: Sequence[Slice], step: int | None)
 
 
 def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
-    """Build the reply to a pull, with the weights that `Slice.pin` selects for ``step``."""
-    versions, body, unpin = pin_weights(slices, step, uncommitted=uncommitted)
-    return Response(PullReply(True, versions, committed_step(slices)), body, on_sent=unpin)
+    """Build the reply to a pull, with the weights that `Slice.version` selects for ``step``."""
+    versions, body = weights_of(slices, step, uncommitted=uncommitted)
+    return Response(PullReply(True, versions, committed_step(slices)), body)
 
 
-def pin_weights(
+def weights_of(
     slices: Sequence[Slice], step: int | None, *, uncommitted: bool
-) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
-    """Pin the slices' weights for a reply, and return their versions, buffers and an unpin function.
-
-    The transport sends the buffers without copying them, so pass the unpin function as the response's
-    ``on_sent``. Otherwise a later update could reuse a buffer that is still being sent.
-    """
-    pinned = [(slice_, slice_.pin(step, uncommitted=uncommitted)) for slice_ in slices]
-
-    def unpin() -> None:
-        for slice_, version in pinned:
-            slice_.unpin(version)
-
-    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned]
-    return versions, [version.array.data.cast("B") for _, version in pinned], unpin
+) -> tuple[list[SliceVersion], list[memoryview]]:
+    """Return the versions of the slices' weights for a reply, and their bytes without a copy."""
+    found = [(slice_, slice_.version(step, uncommitted=uncommitted)) for slice_ in slices]
+    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in found]
+    return versions, [version.array.data.cast("B") for _, version in found]
 
 
 def push_reply(push: SequencedPush, *, committed: bool) -> Response:

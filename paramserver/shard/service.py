@@ -617,7 +617,7 @@ class Shard:
         def reply(is_ready: bool) -> Response:
             closed = is_ready and is_closed()
             returned = slices if closed and message.return_weights and not has_solver else ()
-            versions, weights, unpin = replies.pin_weights(returned, step + 1, uncommitted=early)
+            versions, weights = replies.weights_of(returned, step + 1, uncommitted=early)
             outcome = PushSumsReply(
                 closed,
                 committed=step + 1 if closed and has_solver else replies.committed_step(slices),
@@ -626,7 +626,7 @@ class Shard:
                 versions=versions,
                 squares=[s.square_of(step) for s in slices] if is_ready and is_measured() else [],
             )
-            return Response(outcome, weights, on_sent=unpin)
+            return Response(outcome, weights)
 
         return self._reply_when(request, table, ready, reply, message.wait)
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
+from weakref import WeakSet
 
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
-from paramserver.shard.memory import BufferPool
+from paramserver.shard.memory import ArrayPool, Loan, allocate, lend
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.vectors.store import Vectors
@@ -35,30 +37,24 @@ DEMOTED = -1
 
 No request has this version, so the slice is not served.
 """
+_FOREVER = Loan(allocate(0), [], 0)
 
 
-class Weights:
+class Weights(NamedTuple):
     """One immutable version of a slice's weights.
 
     Attributes:
         array: The weights.
         n: The number of updates applied.
         step: The BSP step that starts from these weights.
-        pins: The number of readers; the array is not reused while it is pinned.
-        retired: True if superseded; the array returns to the buffer pool once it is unpinned.
     """
 
-    __slots__ = ("array", "n", "pins", "retired", "step")
-
-    def __init__(self, array: Floats, n: int, step: int) -> None:
-        self.array = array
-        self.n = n
-        self.step = step
-        self.pins = 0
-        self.retired = False
+    array: Floats
+    n: int
+    step: int
 
     def __repr__(self) -> str:
-        return f"<Weights n={self.n} step={self.step} of {self.array.size}, {self.pins} pins>"
+        return f"<Weights n={self.n} step={self.step} of {self.array.size}>"
 
 
 @dataclass(slots=True)
@@ -99,32 +95,78 @@ class LastUpdate:
     payload: Sequence[Floats]
 
 
-class Slice:
+class SliceState:
+    """What every replica of a slice holds, and a backup brings along when it becomes the primary.
+
+    Attributes:
+        n: The number of updates applied.
+        step: The current BSP step.
+        current: The newest weights; None before initialization.
+        previous: The weights of the previous BSP steps, newest first.
+        state: The optimizer state arrays. Only an update may use them directly; see `lend_state`.
+        squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
+            newest first. Slices that have to repeat such a step need them for its norm.
+        vectors: The solver vectors.
+        rows: The slice's part of the sparse tables, if any. Unlike the weights, they change in place.
+        last_update: The step or round that produced ``current``, if the successor is to replay it. It
+            is kept until the successor has it.
+    """
+
+    def __init__(self) -> None:
+        self.n = self.step = 0
+        self.current: Weights | None = None
+        self.previous: list[Weights] = []
+        self.state: tuple[Floats, ...] = ()
+        self.squares: tuple[float, ...] = ()
+        self.vectors = Vectors()
+        self.rows: RowPartition | None = None
+        self.last_update: LastUpdate | None = None
+        self._state_loans = WeakSet[Loan]()
+
+    @property
+    def weights(self) -> Weights:
+        """The current weights. The slice must be initialized."""
+        assert self.current is not None
+        return self.current
+
+    def install(self, arrays: Sequence[Floats], n: int, step: int) -> None:
+        """Replace the weights and the optimizer state, which ``arrays`` lists in this order.
+
+        The weights have had ``n`` updates, and are those from which BSP step ``step`` starts.
+        """
+        self.n, self.step, self.current = n, step, Weights(arrays[0], n, step)
+        self.last_update = None
+        self.replace_state(tuple(arrays[1:]))
+
+    def replace_state(self, state: tuple[Floats, ...]) -> None:
+        """Install optimizer state that is in new arrays."""
+        self.state, self._state_loans = state, WeakSet()
+
+    def disown_state(self) -> None:
+        """Make an update copy the optimizer state, because it is in another process's memory."""
+        self._state_loans.add(_FOREVER)
+
+    def lend_state(self) -> list[Floats]:
+        """Return views of the optimizer state that no update changes. No update may be running."""
+        return [lend(array, self._state_loans) for array in self.state]
+
+
+class Slice(SliceState):
     """A contiguous range of a table, as stored on its primary.
 
     Weights are copy-on-write: an update reads ``current`` and writes a new array, which `publish`
-    installs. Readers keep the version that they pinned. At most one update runs at a time, and it
-    modifies the optimizer state in place. In BSP, each update closes a step.
+    installs. At most one update runs at a time, and it modifies the optimizer state in place; see
+    `paramserver.shard.memory`. In BSP, each update closes a step.
 
     Attributes:
         chain_version: The version of the slice's chain.
         has_steps: True in BSP.
         sums: The partial sums of the current BSP step.
-        n: The number of updates applied.
-        step: The current BSP step.
-        current: The newest weights; None before initialization.
         committed: The weights that readers see. They lag ``current`` until replicated.
-        replicated: True if the replication layer calls `commit`. Otherwise `publish` commits each
+        replicated: True if the replication layer sets ``committed``. Otherwise `publish` commits each
             update at once.
         retained_steps: The number of previous BSP steps whose weights are kept.
-        state: The optimizer state arrays.
-        squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
-            newest first. Slices that have to repeat such a step need them for its norm.
-        vectors: The solver vectors.
-        rows: The slice's part of the sparse tables, if any. It is updated just before `publish`.
         round: In DiLoCo, the open round, if any.
-        last_update: The step or round that produced ``current``, if the successor is to replay it. It
-            is kept until the successor has it.
         past_rounds: The number of examples in each of the latest rounds that this primary applied,
             newest first.
         shadows: With compression, the weights that the workers hold.
@@ -139,45 +181,30 @@ class Slice:
         index: int,
         size: int,
         chain_version: int,
-        buffers: BufferPool,
+        buffers: ArrayPool,
         sums: StepSums,
         *,
         has_steps: bool,
     ) -> None:
+        super().__init__()
         self.name = name
         self.index = index
         self.size = size
         self.chain_version = chain_version
         self.has_steps = has_steps
         self.sums = sums
-        self.n = 0
-        self.step = 0
-        self.current: Weights | None = None
         self.committed: Weights | None = None
         self.replicated = False
         self.retained_steps = 1
-        self.state: tuple[Floats, ...] = ()
-        self.squares: tuple[float, ...] = ()
-        self.vectors = Vectors()
-        self.rows: RowPartition | None = None
         self.round: Round | None = None
-        self.last_update: LastUpdate | None = None
         self.past_rounds: tuple[int, ...] = ()
         self.shadows: SliceShadows | None = None
         self.bounded = False
         self.on_publish: list[Callable[[Slice], None]] = []
-        self._state_pins = 0
-        self._previous: list[Weights] = []  # of the previous BSP steps, newest first
         self._buffers = buffers
 
     def __repr__(self) -> str:
         return f"<Slice {self.name} of {self.size}, chain_version {self.chain_version}, {self.current}>"
-
-    @property
-    def weights(self) -> Weights:
-        """The current weights. The slice must be initialized."""
-        assert self.current is not None
-        return self.current
 
     @property
     def closed_steps(self) -> int:
@@ -201,40 +228,27 @@ class Slice:
 
     # Versions
 
-    def restore(
-        self,
-        weights: Floats,
-        state: tuple[Floats, ...],
-        n: int,
-        step: int,
-        *,
-        previous: Sequence[Floats] = (),
-        shared: bool = False,
-    ) -> None:
-        """Initialize the slice from initial weights, a checkpoint or a backup.
-
-        Args:
-            weights: The weights.
-            state: The optimizer state arrays.
-            n: The number of updates applied to ``weights``.
-            step: The BSP step that starts from ``weights``.
-            previous: The weights of the previous BSP steps, newest first.
-            shared: True if the arrays must never be written to or reused.
-        """
+    def restore(self, arrays: Sequence[Floats], n: int, step: int) -> None:
+        """Initialize the slice from initial weights or a checkpoint; see `install`."""
         assert self.current is None
-        self.n, self.step, self.state = n, step, state
-        self.current = Weights(weights, n, step)
+        self.install(arrays, n, step)
         if self.rows is not None:
             self.rows.restore(n)
-            previous = previous[
-                : len(self.rows.log)
-            ]  # a step is retained with its rows or not at all
-        self._previous = [Weights(old, n - age, step - age) for age, old in enumerate(previous, 1)]
-        if shared:
-            self.pin_newest(previous=len(previous))
-            self.pin_state()
         if not self.replicated:
             self.committed = self.current
+
+    def take_over(self, backup: SliceState) -> None:
+        """Continue from the state of a ``backup``, which must not be used afterward."""
+        rows, self.replicated = self.rows, True
+        if self.current is not None:
+            assert backup.current is None
+            return
+        vars(self).update(vars(backup))
+        self.rows, self.last_update = backup.rows or rows, None
+        if self.rows is not None and self.current is not None:
+            self.rows.restore(self.n)
+            # A step is retained with its rows or not at all.
+            del self.previous[len(self.rows.log) :]
 
     def publish(self, array: Floats, *, bounded: bool) -> None:
         """Install ``array`` as the current weights, advancing the update count and the BSP step."""
@@ -248,28 +262,19 @@ class Slice:
                 self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]
             self.sums.reset()
             self.free_oldest()
-            self._previous.insert(0, old)
-        elif old is not self.committed:
-            self._retire(old)
+            self.previous.insert(0, old)
         if not self.replicated:
-            self.commit(self.current)
+            self.committed = self.current
             self.trim_rows(0)
         for subscriber in self.on_publish:
             subscriber(self)
-
-    def commit(self, version: Weights) -> None:
-        """Make ``version`` the weights that readers see."""
-        old, self.committed = self.committed, version
-        version.retired = False
-        if old is not None and old is not version and not self.has_steps:
-            self._retire(old)
 
     def trim_rows(self, unacknowledged: int) -> None:
         """Free the undo and redo logs of row updates that no reader or successor can need any more."""
         if self.rows is not None and self.committed is not None:
             uncommitted = self.n - self.committed.n
             retained = self.retained_steps if self.has_steps else 0
-            self.rows.trim(max(uncommitted, retained, len(self._previous)), unacknowledged)
+            self.rows.trim(max(uncommitted, retained, len(self.previous)), unacknowledged)
 
     def free_oldest(self) -> None:
         """Free the oldest retained weights. Call this only once the open step has received a push.
@@ -282,20 +287,10 @@ class Slice:
         Before such a push, the oldest weights may still be needed. A worker may have died after
         pushing to only some slices, and its replacement must start from the same weights.
         """
-        while len(self._previous) >= self.retained_steps:
-            if self._previous[-1] is self.committed:  # a client may push without waiting for it
+        while len(self.previous) >= self.retained_steps:
+            if self.previous[-1] is self.committed:  # a client may push without waiting for it
                 break
-            self._retire(self._previous.pop())
-
-    def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:
-        """Return the slice's weights for a BSP ``step``, and protect their buffer until `unpin`.
-
-        If the weights of that step are no longer kept, the newest weights are returned, as in
-        `version`.
-        """
-        version = self.version(step, uncommitted=uncommitted)
-        version.pins += 1
-        return version
+            self.previous.pop()
 
     def version(self, step: int | None, *, uncommitted: bool) -> Weights:
         """Return the weights of ``step`` if they are retained, otherwise the newest.
@@ -305,52 +300,15 @@ class Slice:
         version = self.current if uncommitted else self.committed
         assert version is not None
         if step is not None and step < version.step:
-            version = next((old for old in self._previous if old.step == step), version)
+            version = next((old for old in self.previous if old.step == step), version)
         return version
 
-    def pin_newest(self, *, previous: int) -> list[Weights]:
-        """Pin and return the current weights and those of up to ``previous`` earlier BSP steps.
-
-        The list is ordered newest first. The current weights are included even if they are not
-        committed.
-        """
-        pinned = [self.weights, *self._previous[:previous]]
-        for version in pinned:
-            version.pins += 1
-        return pinned
-
-    def unpin(self, version: Weights) -> None:
-        """Unpin a version. A retired version's array returns to the buffer pool with the last pin."""
-        version.pins -= 1
-        if version.retired:
-            self._retire(version)
-
-    # Optimizer state
-
-    def pin_state(self) -> tuple[Floats, ...]:
-        """Return the optimizer state, which stays unchanged until `unpin_state` is called."""
-        self._state_pins += 1
-        return self.state
-
-    def unpin_state(self, state: tuple[Floats, ...]) -> None:
-        """Release optimizer state that `pin_state` returned."""
-        self._state_pins -= state is self.state
-
     def writable_state(self) -> tuple[Floats, ...]:
-        """Return the optimizer state for an in-place update, copying it first if it is pinned.
+        """Return the optimizer state for an in-place update, copying it first if it is lent.
 
         Raises:
             OutOfMemory: The copy could not be allocated.
         """
-        if self._state_pins:
-            self.state, self._state_pins = tuple(map(self._buffers.copy, self.state)), 0
+        if self._state_loans:
+            self.replace_state(tuple(map(self._buffers.copy, self.state)))
         return self.state
-
-    def replace_state(self, state: tuple[Floats, ...]) -> None:
-        """Install optimizer state that an update wrote to new arrays."""
-        self.state, self._state_pins = state, 0
-
-    def _retire(self, version: Weights) -> None:
-        version.retired = True
-        if not version.pins:
-            self._buffers.release(version.array)

@@ -16,7 +16,7 @@ from paramserver.shard.compression.slices import SliceCodec
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.jobs import Job
-from paramserver.shard.memory import BufferPool, Recycler
+from paramserver.shard.memory import ArrayPool
 from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.rows.partition import RowMemory, RowPartition
 from paramserver.shard.slice import DEMOTED, Slice
@@ -90,8 +90,8 @@ class ShardTable:
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
         self.slices: dict[int, Slice] = {}
         self.blocked: dict[int, Slice] = {}
-        self.buffers = BufferPool()
-        self.gradients = Recycler(math.inf)
+        self.buffers = ArrayPool()
+        self.gradients = ArrayPool(math.inf)
         """Allocates the summed gradients that are kept until the backups have replayed their steps."""
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
@@ -134,6 +134,10 @@ class ShardTable:
         has_backups = self.replication is None or self.replication.has_backups
         return self.has_steps and has_backups and not self.in_transition
 
+    def replays_steps(self, slice_: Slice) -> bool:
+        """Return True if the gradients of a slice's steps are to be kept for its backup."""
+        return self.replication is not None and self.replication.replays_steps(slice_)
+
     def add_slice(self, index: int, chain_version: int) -> None:
         """Add an uninitialized slice, or update the chain version of an existing one."""
         slice_ = self.slices.get(index)
@@ -149,7 +153,7 @@ class ShardTable:
     def new_slice(self, index: int, chain_version: int) -> Slice:
         """Return an uninitialized dense slice, without adding it to the table."""
         size, name = self.bounds[index + 1] - self.bounds[index], f"{self.name}/{index}"
-        sums = StepSums(size, self.buffers, self.spec.combine, clips=self.spec.optimizer.clips)
+        sums = StepSums(size, self.spec.combine, clips=self.spec.optimizer.clips)
         return Slice(name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps)
 
     def remove_slice(self, index: int) -> None:

@@ -9,10 +9,8 @@ once, even after an error. Until then, nobody may modify or reuse the body's mem
 remote end could receive a mixture of old and new bytes, and would not notice on a connection without
 body checksums.
 
-For example, a shard answers a pull with 16 MiB of weights, of which the kernel accepts 4 MiB at once.
-A push then replaces these weights. The old array must not go back to the buffer pool, where the next
-update would overwrite the 12 MiB that are still unsent. So the shard pins the array, and unpins it in
-``on_sent``.
+For example, a worker pushes a gradient of 16 MiB, of which the kernel accepts 4 MiB at once. The worker
+must not compute its next gradient in that array until the other 12 MiB have been sent.
 """
 
 from __future__ import annotations

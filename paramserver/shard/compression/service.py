@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -102,8 +101,8 @@ def pull_reply(
         raise BadMessage(
             f"a pull has {len(message.shadows)} shadows of {len(shadows)} compressed slices"
         )
-    pinned = {slice_: slice_.pin(message.step, uncommitted=uncommitted) for slice_ in slices}
-    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned.items()]
+    found = {slice_: slice_.version(message.step, uncommitted=uncommitted) for slice_ in slices}
+    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in found.items()]
     committed = committed_step(slices)
 
     def reply(runner: CodecRunner) -> Response:
@@ -111,28 +110,11 @@ def pull_reply(
             raise ShadowLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
         pulled = [
             own.pull(message.worker, old, weights.array, weights.n, runner, spare)
-            for own, old, weights in zip(shadows, message.shadows, pinned.values(), strict=True)
+            for own, old, weights in zip(shadows, message.shadows, found.values(), strict=True)
         ]
         names, body = zip(*pulled, strict=True)
         return Response(PullReply(True, versions, committed, names), body)
 
-    def unpin() -> None:
-        for slice_, version in pinned.items():
-            slice_.unpin(version)
-
-    def finish(done: asyncio.Future[Response]) -> None:
-        unpin()
-        done.exception()  # mark as retrieved: it may have no waiter
-
     # The size of the table decides, not that of the request, so that a slice's shadows are always
     # used from the same thread.
-    if fits_event_loop(table.spec.size):
-        try:
-            return reply(REFERENCE)
-        finally:
-            unpin()
-    # If the request is canceled, the thread goes on reading the weights to build a shadow that other
-    # workers may share. So the weights stay pinned until the thread is done.
-    done = applier.run_codec(reply)
-    done.add_done_callback(finish)
-    return asyncio.shield(done)
+    return reply(REFERENCE) if fits_event_loop(table.spec.size) else applier.run_codec(reply)

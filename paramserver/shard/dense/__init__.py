@@ -6,6 +6,7 @@ for SSP and ASP.
 
     steps        accepts the partial sums of a BSP step, and applies the step
     sums         holds a slice's partial sums, and adds them in a fixed order
+    payloads     turns a step's total into new weights, rows, a mean or a solver's gradient
     staging      holds the sums that a worker sends while it is still computing
     pushes       applies an SSP or ASP push exactly once
     update_ops   turns a gradient into optimizer operations, for all consistency models

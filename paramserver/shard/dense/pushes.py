@@ -54,7 +54,7 @@ def apply_directly(
         return None
     try:
         state = slice_.writable_state()
-        (out,) = table.buffers.acquire((slice_.size,))
+        out = table.buffers.empty(slice_.size)
         # For a stateless optimizer, checking the result costs no more than checking the gradient.
         safe = slice_.bounded and bool(state) and is_bounded(gradient)
         bounded = runner.apply(
@@ -156,7 +156,7 @@ class SequencedPush(Work):
             gradients = [(s, self._rows[s], self._message.scale) for s in self.new]
             rate = self._message.learning_rate
             self._row_update = plan_rows(self.table, gradients, rate, may_refuse=True)
-        outputs = self.table.buffers.acquire([slice_.size for slice_ in self.new])
+        outputs = [self.table.buffers.empty(slice_.size) for slice_ in self.new]
         self._changes = [
             Change(
                 slice_,
@@ -190,8 +190,6 @@ class SequencedPush(Work):
 
     def fail(self, error: Exception) -> ParamserverError:
         """Roll the push back, so that a retry is treated as new."""
-        for change in self._changes:
-            self.table.buffers.release(change.out)
         self.table.rejected += 1
         self._end(())
         if isinstance(error, ShardFull):

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from paramserver.base import Floats, PeerId
 from paramserver.cluster import STAGED_COPIES, TableEntry
-from paramserver.shard.memory import Recycler
+from paramserver.shard.memory import ArrayPool
 
 MIN_CHARGE = 256
 """A body counts as at least this many elements, which covers the memory of its bookkeeping."""
@@ -46,7 +46,7 @@ class Staging:
         self._room = STAGED_COPIES * max(entry.spec.size, MIN_CHARGE)
         self._step = 0
         self._bodies: dict[tuple[int, PeerId, int], _Staged] = {}
-        self._copies = Recycler(math.inf)
+        self._copies = ArrayPool(math.inf)
         self._sizes: set[int] = set()
 
     def put(self, index: int, worker: PeerId, step: int, token: int, body: Floats) -> bool:
@@ -68,7 +68,7 @@ class Staging:
             return False
         self._sizes.add(body.size)
         if len(self._sizes) > MAX_SIZES:  # the sizes change with the workers' assignments
-            self._copies, self._sizes = Recycler(math.inf), {body.size}
+            self._copies, self._sizes = ArrayPool(math.inf), {body.size}
         self._bodies[index, worker, step] = _Staged(step, token, self._copies.copy(body))
         self._room -= max(body.size, MIN_CHARGE)
         return True

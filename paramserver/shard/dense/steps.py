@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import cast
 
 import numpy as np
 
@@ -23,7 +22,6 @@ from paramserver.config import (
     Rows,
     check_groups,
     check_unused,
-    clip_factor,
     first_difference,
     global_norm,
     is_subtree,
@@ -31,19 +29,15 @@ from paramserver.config import (
     local_ranges,
 )
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
+from paramserver.shard.dense.payloads import Payload, payloads_of
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
-from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
-from paramserver.shard.jobs import Checksum, Clamp, Job, Op, Sum, SumSquares
-from paramserver.shard.memory import copy_array
+from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
 from paramserver.shard.messages import PushSums
-from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSum, StepUpdate
-from paramserver.shard.rows.update import RowUpdate, missing_bytes
-from paramserver.shard.slice import LastUpdate, Slice
-from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
+from paramserver.shard.replication.messages import EncodedSum
+from paramserver.shard.rows.update import missing_bytes
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable, Work, require_writable
 from paramserver_kernels.errors import NotFinite
-
-MAX_REPLAYED_RANGES = 1024
-"""A step with more parameter groups and unused ranges than this is replicated by its result."""
 
 
 def accept_sums(
@@ -98,8 +92,8 @@ def accept_sums(
         _require_room(table, [(s, rows[i][at]) for at, s in enumerate(slices) for i in missing[at]])
     # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
     payloads: list[Floats] = []
-    if encoded and len(slices) == 1 and _replays_steps(table, slices[0]):
-        payloads = np.split(copy_array(np.frombuffer(encoded, np.float32)), len(spans))
+    if encoded and len(slices) == 1 and table.replays_steps(slices[0]):
+        payloads = np.split(table.buffers.copy(np.frombuffer(encoded, np.float32)), len(spans))
     start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
     for at, (slice_, indices, own) in enumerate(zip(slices, missing, groups, strict=True)):
         for i in indices:
@@ -127,10 +121,6 @@ def accept_sums(
     table.applied += bool(new)
     table.duplicates += bool(spans) and not new
     return new
-
-
-def _replays_steps(table: ShardTable, slice_: Slice) -> bool:
-    return table.replication is not None and table.replication.replays_steps(slice_)
 
 
 def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) -> None:
@@ -289,10 +279,7 @@ class StepWork(Work):
         self._closing: list[Slice] = []
         self._measuring: dict[Slice, list[float]] = {}
         self._inputs: list[SubtreeSum] = []
-        self._changes: list[Change] = []
-        self._row_update: RowUpdate | None = None
-        self._gradients: list[tuple[Slice, Floats]] = []
-        self._replayed: list[tuple[Change, list[EncodedSum], list[Floats], Checksum]] = []
+        self._payloads: list[Payload] = []
         for slice_ in slices:
             sums = slice_.sums
             if sums.is_complete and _can_apply(table, slice_):
@@ -321,8 +308,8 @@ class StepWork(Work):
         return slice_ in self._closing
 
     def prepare(self) -> Job:
-        """Return the job that adds the sums and updates the weights."""
-        table, combine = self.table, self.table.spec.combine
+        """Return the job that adds the sums, and passes complete steps to the table's payloads."""
+        table, kinds = self.table, payloads_of(self.table.spec)
         closing = [slice_ for slice_ in self._closing if table.holds(slice_)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
         measuring = [slice_ for slice_ in self._measuring if table.holds(slice_)]
@@ -331,69 +318,21 @@ class StepWork(Work):
         first_pass = measuring if optimizer.clip_norm is not None else closing
         for slice_ in still_open if self._bodies.over_limit else ():
             slice_.sums.leave_requests()
-        if combine != "update" or optimizer.clip_value is not None:
+        if any(kind.owns_total for kind in kinds) or optimizer.clip_value is not None:
             for slice_ in first_pass:
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
-        for slice_ in closing:
-            slice_.writable_state()
-        if closing and table.spec.rows:
-            gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in closing]
-            self._row_update = plan_rows(table, gradients, None, may_refuse=False)
-        outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
         adding = [slice_.sums for slice_ in (*still_open, *closing)]
-        sizes = [size for sums in adding for size in sums.buffer_sizes()]
-        kept = {s: table.gradients.empty(s.size) for s in closing if _replays_steps(table, s)}
-        buffers = iter(table.buffers.acquire(sizes + outputs))
+        buffers = iter(
+            [table.buffers.empty(size) for sums in adding for size in sums.buffer_sizes()]
+        )
+        self._payloads = [kind(table, closing) for kind in kinds] if closing else []
         # All allocations succeeded, so nothing below can fail.
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
         for slice_ in first_pass if optimizer.clips else ():
             ops += self._clipping_ops(slice_)
-        for slice_ in closing:
-            scale = 1 / slice_.sums.divisor
-            total = slice_.sums.take_total()
-            if combine == "solver":
-                self._gradients.append((slice_, cast(Floats, total.values)))
-                continue
-            self._inputs.append(total)
-            values, addend = [operand.values for operand in total.operands] or (total.values, None)
-            assert values is not None
-            change = Change(slice_, values, scale, total.norm, next(buffers), addend)
-            change.learning_rate, change.groups = slice_.sums.learning_rate, slice_.sums.groups
-            change.unused, change.state_scale = total.unused, 1 / max(total.examples, 1)
-            if optimizer.clip_norm is not None:
-                assert slice_.sums.global_norm is not None
-                change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)
-            self._changes.append(change)
-            if slice_ in kept and len(change.groups) + len(change.unused) <= MAX_REPLAYED_RANGES:
-                ops += self._keep_for_replay(change, total, kept[slice_])
-        ops += update_ops(table, self._changes)
-        return Job([*ops, *(checksum for *_, checksum in self._replayed)])
-
-    def _keep_for_replay(self, change: Change, total: SubtreeSum, kept: Floats) -> list[Op]:
-        """Keep a step's gradient for the backup, in its smallest form, unless the result is smaller.
-
-        The result is no larger than the summed gradient if the optimizer has no state.
-
-        Returns:
-            The operations that write the summed gradient to ``kept``, if that form was chosen.
-        """
-        slice_ = change.slice
-        checksum = Checksum((change.out, *slice_.state))
-        pushes = sorted(total.encoded, key=lambda push: push[0].start)
-        sums, payload = [sum_ for sum_, _ in pushes], [p for sum_, p in pushes if not sum_.token]
-        if (
-            sum([sum_.stop - sum_.start for sum_ in sums]) == len(total.span)
-            and len(sums) <= MAX_ENCODED_PUSHES
-            and sum([part.size for part in payload]) < slice_.size
-            and self.table.spec.optimizer.clip_value is None
-        ):
-            self._replayed.append((change, sums, payload, checksum))
-        elif slice_.state:
-            summands = [(part, 1) for part in (change.gradient, change.addend) if part is not None]
-            change.gradient, change.addend = kept, None
-            self._replayed.append((change, [], [kept], checksum))
-            return [Sum(kept, summands, first=True)]
-        return []
+        totals = [slice_.sums.take_total() for slice_ in closing]
+        self._inputs += totals
+        return Job([*ops, *(op for payload in self._payloads for op in payload.plan(totals))])
 
     def _clipping_ops(self, slice_: Slice) -> list[Op]:
         """Return the operations that clip a step's summed gradient by value and sum its squares."""
@@ -410,25 +349,14 @@ class StepWork(Work):
     def release(self) -> None:
         """Free the partial gradient sums that this work has used as inputs."""
         while self._inputs:
-            self._inputs.pop().free(self.table.buffers)
+            self._inputs.pop().free()
 
     def finish(self, job: Job) -> None:
-        """Publish the new weights or, for a solver's table, store the step's summed gradient."""
-        table = self.table
+        """Record the sums of squares, and publish the payloads."""
         for slice_, squares in self._measuring.items():
             slice_.sums.square = math.fsum(squares)
-        if self._row_update is not None:
-            self._row_update.apply()
-        for change in self._changes:
-            change.slice.publish(change.out, bounded=job.bounded)
-        for c, sums, payload, checksum in self._replayed:
-            factors = c.scale, c.clip, c.learning_rate, c.groups, c.unused, c.state_scale
-            c.slice.last_update = LastUpdate(StepUpdate(*factors, sums, checksum.result), payload)
-        if table.replication is not None:
-            table.replication.record([change.slice for change in self._changes], None)
-        for slice_, gradient in self._gradients:
-            slice_.vectors.set_gradient(slice_.step, gradient)
-            record_vectors(table, slice_)
+        while self._payloads:
+            self._payloads.pop(0).publish(job)
 
     def fail(self, error: Exception) -> ParamserverError:
         """Handle a failure of the step's computation, and return the error to report.

@@ -22,7 +22,6 @@ import numpy as np
 from paramserver.base import Doubles, Floats, Span
 from paramserver.config import Combine, Groups, Ranges, Rows, add_blocks, intersection, parent
 from paramserver.shard.jobs import Sum
-from paramserver.shard.memory import BufferPool
 from paramserver.shard.replication.messages import EncodedSum
 
 MAX_HELD_BYTES = 32 * 1024 * 1024
@@ -111,14 +110,12 @@ class SubtreeSum:
     rows: Rows = ()
     encoded: tuple[tuple[EncodedSum, Floats], ...] = ()
 
-    def free(self, buffers: BufferPool) -> None:
+    def free(self) -> None:
         """Release the memory of this sum and of its operands."""
         for operand in self.operands:
-            operand.free(buffers)
+            operand.free()
         if self.body is not None:
             self.body.release()
-        if self.buffer is not None:
-            buffers.release(self.buffer)
         self.values, self.body, self.buffer, self.operands = None, None, None, ()
 
     @property
@@ -138,7 +135,6 @@ class StepSums:
 
     Args:
         size: The number of elements in the slice.
-        buffers: The table's buffer pool.
         combine: How the table uses the total. With "mean", the microbatches are weighted by their
             examples and added in float64.
         clips: True if the total is clipped before the update. The last addition then cannot be fused
@@ -155,12 +151,9 @@ class StepSums:
         global_norm: With global-norm clipping, the total's norm over all slices, once it is known.
     """
 
-    def __init__(
-        self, size: int, buffers: BufferPool, combine: Combine, *, clips: bool = False
-    ) -> None:
+    def __init__(self, size: int, combine: Combine, *, clips: bool = False) -> None:
         weighted, self._fused = combine == "mean", combine == "update" and not clips
         self._buffer_size = 2 * size if weighted else size
-        self._buffers = buffers
         self._weighted = weighted
         self._held: dict[int, SubtreeSum] = {}  # by first microbatch
         # The held sums that still have operands. This index spares each push a scan of all sums.
@@ -212,7 +205,7 @@ class StepSums:
                 replaced = self._pop(start)
                 self.received -= len(replaced.span)
                 self.examples -= replaced.examples
-                replaced.free(self._buffers)
+                replaced.free()
         self.received += len(span)
         self.examples += new.examples
         # A sum is only ever added to its sibling in the tree. This fixes the order of the additions.
@@ -335,7 +328,7 @@ class StepSums:
     def reset(self) -> None:
         """Free all gradient sums of the current BSP step, to be ready for the next step."""
         for held in self._held.values():
-            held.free(self._buffers)
+            held.free()
         self._held.clear()
         self._unplanned.clear()
         self.microbatches = self.received = self.examples = 0

@@ -1,4 +1,4 @@
-"""Plans the operations that compute new weights: a scheduled optimizer step, or a weighted mean."""
+"""Plans the operations of a scheduled optimizer step, for all consistency models."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from paramserver.base import Doubles, Floats
 from paramserver.config import Groups, ParameterGroup, Ranges, Rows, complement, intersection
 from paramserver.errors import OutOfMemory
-from paramserver.shard.jobs import Average, CheckBounded, Copy, Op, Updates
+from paramserver.shard.jobs import CheckBounded, Copy, Op, Updates
 from paramserver.shard.rows.update import RowGradients, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
@@ -55,8 +55,6 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     If the table's schedule restarts the optimizer at this update, the optimizer state is zeroed
     first. A change that has parameter groups ignores the schedule, and never resets the state.
     """
-    if table.spec.combine == "mean":
-        return [Average(c.gradient, c.slice.sums.examples, c.out) for c in changes]
     if not table.spec.size:
         return []
     optimizer = table.spec.optimizer

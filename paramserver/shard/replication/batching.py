@@ -9,6 +9,7 @@ from typing import NamedTuple
 from paramserver.base import Clock, Floats
 from paramserver.cluster import Batch
 from paramserver.errors import ParamserverError
+from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
@@ -21,8 +22,8 @@ from paramserver.shard.replication.messages import (
 )
 from paramserver.shard.replication.replay import count_updates, pushes_of
 from paramserver.shard.replication.rows import OutgoingRows, export_rows
-from paramserver.shard.replication.slice_replica import BackupState, Change, SliceReplica
-from paramserver.shard.slice import RETAINED_STEPS, LastUpdate, Slice, Weights
+from paramserver.shard.replication.slice_replica import Change, SliceReplica
+from paramserver.shard.slice import RETAINED_STEPS, LastUpdate, Slice, SliceState, Weights
 from paramserver.shard.table import ShardTable, Work
 from paramserver.shard.vectors.store import Vectors
 
@@ -48,20 +49,19 @@ A change that has a `DedupEntry` takes twice as much, plus the length of its wor
 
 
 class OutgoingBatch(NamedTuple):
-    """A batch for one slice, ready to send. Its arrays stay pinned until `complete` is called.
+    """A batch for one slice, ready to send.
 
-    The transport reads the arrays without copying them, while the slice goes on being updated.
-    Pinning keeps the weights out of the buffer pool, and makes the next update copy the optimizer
-    state before it writes. The successor therefore never receives a mixture of two versions.
+    The transport reads the arrays without copying them, while the slice goes on being updated. As long
+    as ``body`` refers to the optimizer state, an update copies that state before it writes. The
+    successor therefore never receives a mixture of two versions.
 
     Attributes:
         local: The sending replica.
         batch: The batch as the chain state machine issued it.
         message: The batch in wire format.
-        body: The payload arrays.
+        body: The payload arrays, until `complete` is called.
         primary: The slice, if this peer was its primary when the batch was built.
-        pinned: The pinned weight versions of ``primary``, newest first.
-        state: The pinned optimizer state of ``primary``, if any.
+        weights: The weights that the successor has once it has the batch, if the batch changes them.
         rows: The rows, if ``message`` has any.
         decoded: The number of elements that the successor has to decode.
     """
@@ -69,19 +69,19 @@ class OutgoingBatch(NamedTuple):
     local: SliceReplica
     batch: Batch[Change]
     message: SliceBatch
-    body: Sequence[Floats]
+    body: list[Floats]
     primary: Slice | None = None
-    pinned: Sequence[Weights] = ()
-    state: tuple[Floats, ...] | None = None
+    weights: Weights | None = None
     rows: OutgoingRows | None = None
     decoded: int = 0
 
     def complete(self, *, acked: bool) -> None:
-        """Finish sending the batch: record whether the successor acknowledged it, and unpin its data.
+        """Finish sending the batch: record whether the successor acknowledged it, and drop its data.
 
         If the batch was acknowledged, a primary also commits the weights that the batch carried.
         """
         replica = self.local.replica
+        self.body.clear()
         (replica.on_ack if acked else replica.on_failure)(self.batch)
         if self.rows is not None and self.rows.pinned is not None:
             self.rows.pinned.release()
@@ -90,15 +90,11 @@ class OutgoingBatch(NamedTuple):
         if self.primary is None:
             self.local.trim()
             return
-        if acked and self.pinned and replica.commit_index == self.batch.last_index:
-            self.primary.commit(self.pinned[0])
+        if acked and self.weights is not None and replica.commit_index == self.batch.last_index:
+            self.primary.committed = self.weights
             self.local.trim()
         elif acked:
             self.local.commit()  # a new primary's first batch need not contain weights
-        for version in self.pinned:
-            self.primary.unpin(version)
-        if self.state is not None:
-            self.primary.unpin_state(self.state)
 
 
 class MessageBudget:
@@ -156,36 +152,8 @@ class BuildBatchesWork(Work):
 
     def prepare(self) -> Job:
         """Build the batches and return an empty job."""
-        budget = MessageBudget()
-        for local in self._slices:
-            if not budget.has_room:
-                break
-            slice_ = local.primary
-            issued = local.replica.next_batch(self._clock()) if slice_ is not None else None
-            if slice_ is None or issued is None:
-                continue
-            batch, pinned = _sendable(issued), list[Weights]()
-            if (applied := _only_update(slice_, batch)) is not None:
-                outgoing = _replay_batch(local, issued, slice_, applied, slice_.size)
-                pinned = slice_.pin_newest(previous=0)  # the acknowledgment commits this version
-                self.batches.append(outgoing._replace(primary=slice_, pinned=pinned))
-                budget.consume(outgoing)
-                continue
-            state: tuple[Floats, ...] | None = None
-            if slice_.current is not None and _needs_weights(batch):
-                pinned = slice_.pin_newest(previous=_previous_needed(batch))
-                state = slice_.pin_state()
-            weights = [version.array for version in pinned]
-            body = [*weights[:1], *(state or ()), *weights[1:]]
-            dedup = self.table.dedup.entries(local.index) if batch.prev_index is None else []
-            vectors, ranges = _vector_delta(slice_.vectors, batch)
-            rows = _row_delta(slice_, batch) if body else None
-            message = _to_message(local, batch, dedup, len(body), slice_, vectors, rows)
-            body += ranges
-            self.batches.append(
-                OutgoingBatch(local, issued, message, body, slice_, pinned, state, rows)
-            )
-            budget.consume(self.batches[-1])
+        primaries = [local for local in self._slices if local.primary is not None]
+        self.batches = build_batches(primaries, self._clock(), self.table.dedup)
         return Job(())
 
     def finish(self, job: Job) -> None:
@@ -199,33 +167,42 @@ class BuildBatchesWork(Work):
         return error.copy()
 
 
-def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
-    """Return the batches of changes that this backup forwards to the next replica of each slice."""
+def build_batches(
+    slices: Iterable[SliceReplica], now: float, dedup: DedupLog | None = None
+) -> list[OutgoingBatch]:
+    """Return the next batches of as many of ``slices`` as fit in one message.
+
+    For primaries, ``dedup`` is their table's log, and no update of theirs may be running.
+    """
     batches: list[OutgoingBatch] = []
     budget = MessageBudget()
     for local in slices:
-        if not budget.has_room:
-            break
-        backup, issued = local.backup, local.replica.next_batch(now)
-        if issued is None:
-            continue
-        batch = _sendable(issued)
-        if (applied := _only_update(backup, batch)) is not None:
-            batches.append(_replay_batch(local, issued, backup, applied, backup.arrays[0].size))
+        if budget.has_room and (issued := local.replica.next_batch(now)) is not None:
+            batches.append(_build(local, issued, dedup))
             budget.consume(batches[-1])
-            continue
-        body = [*backup.arrays] if _needs_weights(batch) else []
-        backup.shared |= bool(body)
-        if body:
-            body += backup.previous[: _previous_needed(batch)]
-        dedup = backup.dedup.entries(0) if batch.prev_index is None else []
-        vectors, ranges = _vector_delta(backup.vectors, batch)
-        rows = _row_delta(backup, batch) if body else None
-        message = _to_message(local, batch, dedup, len(body), backup, vectors, rows)
-        body += ranges
-        batches.append(OutgoingBatch(local, issued, message, body, rows=rows))
-        budget.consume(batches[-1])
     return batches
+
+
+def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -> OutgoingBatch:
+    """Attach to a batch its only update, if the successor can replay that, or else what has changed."""
+    source, batch = local.state, _sendable(issued)
+    if (last := _only_update(source, batch)) is not None:
+        message = _to_message(local, batch, [], 0, source, None)._replace(update=last.update)
+        decoded = source.weights.array.size * len(last.update.encoded)
+        body = [*last.payload]
+        return OutgoingBatch(
+            local, issued, message, body, local.primary, source.current, None, decoded
+        )
+    body, entries = [], []
+    if (weights := source.current if _needs_weights(batch) else None) is not None:
+        previous = source.previous[: _previous_needed(batch)]
+        body = [weights.array, *source.lend_state(), *(version.array for version in previous)]
+    if batch.prev_index is None:
+        entries = local.dedup.entries(0) if dedup is None else dedup.entries(local.index)
+    vectors, ranges = _vector_delta(source.vectors, batch)
+    rows = _row_delta(source, batch) if body else None
+    message = _to_message(local, batch, entries, len(body), source, vectors, rows)
+    return OutgoingBatch(local, issued, message, [*body, *ranges], local.primary, weights, rows)
 
 
 def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
@@ -235,7 +212,7 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
     because the error that stopped the table may have left the optimizer state partially updated.
     """
     return [
-        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, local.backup, None), ())
+        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, local.backup, None), [])
         for local in slices
         if (batch := local.replica.next_heartbeat(now)) is not None
     ]
@@ -250,7 +227,7 @@ def _sendable(batch: Batch[Change]) -> Batch[Change]:
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
-def _only_update(source: Slice | BackupState, batch: Batch[Change]) -> LastUpdate | None:
+def _only_update(source: SliceState, batch: Batch[Change]) -> LastUpdate | None:
     """Return the slice's latest step or round if that is the only update in ``batch``, else None.
 
     The batch may also contain evictions, which do not change the weights.
@@ -261,22 +238,6 @@ def _only_update(source: Slice | BackupState, batch: Batch[Change]) -> LastUpdat
     ):
         return None
     return applied if count_updates(batch.changes) == pushes_of(applied.update) else None
-
-
-def _replay_batch(
-    local: SliceReplica,
-    batch: Batch[Change],
-    source: Slice | BackupState,
-    applied: LastUpdate,
-    size: int,
-) -> OutgoingBatch:
-    """Build a batch from which the successor replays an update, instead of receiving its result.
-
-    ``size`` is the number of elements in the slice.
-    """
-    message = _to_message(local, batch, [], 0, source, None)._replace(update=applied.update)
-    decoded = size * len(applied.update.encoded)
-    return OutgoingBatch(local, batch, message, applied.payload, decoded=decoded)
 
 
 def _needs_weights(batch: Batch[Change]) -> bool:
@@ -290,7 +251,7 @@ def _previous_needed(batch: Batch[Change]) -> int:
     return RETAINED_STEPS if batch.prev_index is None else max(batch.changes.count(None) - 1, 0)
 
 
-def _row_delta(source: Slice | BackupState, batch: Batch[Change]) -> OutgoingRows | None:
+def _row_delta(source: SliceState, batch: Batch[Change]) -> OutgoingRows | None:
     """Return the sparse table rows to send to the next replica with ``batch``, or None if dense."""
     if source.rows is None:
         return None
@@ -315,7 +276,7 @@ def _to_message(
     batch: Batch[Change],
     dedup: list[DedupEntry],
     arrays: int,
-    source: Slice | BackupState,
+    source: SliceState,
     vectors: VectorsState | None,
     rows: OutgoingRows | None = None,
 ) -> SliceBatch:

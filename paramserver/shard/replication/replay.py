@@ -166,7 +166,7 @@ class Replay:
         for new, old in zip(self.new[1:], self.old[1:], strict=True):
             new[:] = old
         slice_ = self.table.new_slice(self.index, 0)
-        slice_.restore(self.old[0], tuple(self.new[1:]), self.n, self.n)
+        slice_.restore([self.old[0], *self.new[1:]], self.n, self.n)
         slice_.bounded = True  # the state is a copy, so the optimizer need not back it up
         change = Change(slice_, gradient, step.scale, 0.0, self.new[0], None, *step[1:6])
         Job(update_ops(self.table, [change])).run(runners)

@@ -13,16 +13,19 @@ from paramserver.cluster import Batch, Position, ReplicaRole, TableEntry
 from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
 from paramserver.shard.dense.staging import Staging
-from paramserver.shard.memory import Recycler
+from paramserver.shard.memory import ArrayPool
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows
 from paramserver.shard.replication.replay import Replay, gather_pushes, payload_size
 from paramserver.shard.replication.rows import IncomingRows
-from paramserver.shard.replication.slice_replica import BackupState, Change, SliceReplica
+from paramserver.shard.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
-from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice
+from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice, SliceState
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
+
+SPARE_ARRAYS = 6
+"""The unused arrays that a table's backups keep: the weights and the Adam state of two slices."""
 
 
 class ReplicatedTable:
@@ -61,7 +64,7 @@ class ReplicatedTable:
         self._table: Callable[[], ShardTable | None] = lambda: None
         self._on_change, self._on_expiry = on_change, on_expiry
         self._clock = clock
-        self._copies = Recycler()
+        self._copies = ArrayPool(SPARE_ARRAYS)
         self.layout = ShardTable(name, entry.spec, entry.attempt)
         """Describes the table to replays. It holds no slices."""
         self.remote: set[PeerId] = set()
@@ -242,13 +245,14 @@ class ReplicatedTable:
             local = self.slices.get(batch.slice)
             if batch.update is None or local is None or local.backup.n + 1 != batch.n:
                 continue
-            old, source = local.backup.arrays, gather_pushes(self.layout, batch, arrays[0], staging)
-            if old and source is not None:
+            source = gather_pushes(self.layout, batch, arrays[0], staging)
+            if local.backup.current is not None and source is not None:
+                old = [local.backup.current.array, *local.backup.lend_state()]
                 new = [self._copies.empty(array.size) for array in old]
                 replays.append(Replay(self.layout, batch.slice, batch.n - 1, source, old, new))
         return replays
 
-    def backup_at(self, ref: SliceRef) -> BackupState:
+    def backup_at(self, ref: SliceRef) -> SliceState:
         """Return the state of a backup from which a worker may read the weights of a BSP step.
 
         Raises:
@@ -397,7 +401,7 @@ class ReplicatedTable:
             successor, source = local.replica.position.successor, replayed.source
             if successor is not None and (self.replays_on(successor) or not batch.step):
                 applied = LastUpdate(source.update, [*map(self._copies.copy, source.payload)])
-            batch, arrays, shared = batch._replace(arrays=len(replayed.new)), replayed.new, False
+            batch, arrays = batch._replace(arrays=len(replayed.new)), replayed.new
         is_owned = shared or batch.update is not None
         replica, owned = local.replica, arrays if is_owned else [*map(self._copies.copy, arrays)]
         new = replica.receive(
@@ -409,7 +413,9 @@ class ReplicatedTable:
                 table.remove_slice(batch.slice)  # the handoff no longer needs it
             local.reset()
         if new is not None:
-            local.backup.apply(batch, new, owned, self._states, shared=shared)
+            local.apply(batch, new, owned, self._states)
+            if shared and batch.arrays and batch.update is None:
+                local.backup.disown_state()
             if applied is not None:
                 local.backup.last_update = applied
             if apply_rows is not None:

@@ -55,7 +55,7 @@ from paramserver.shard.messages import PullReply, SliceVersion
 from paramserver.shard.replication.batching import (
     BuildBatchesWork,
     OutgoingBatch,
-    build_backup_batches,
+    build_batches,
     build_heartbeats,
 )
 from paramserver.shard.replication.leases import LeaseRenewer
@@ -283,7 +283,7 @@ class Replicator:
         if not due:
             return []
         due.sort(key=lambda local: local.index)  # the order in which a forward pass needs them
-        batches = build_backup_batches([r for r in due if r.primary is None], self._clock())
+        batches = build_batches([r for r in due if r.primary is None], self._clock())
         primaries = [local for local in due if local.primary is not None]
         table = self._store.tables.get(replicated.name)
         if table is not None and table.stopped is not None:
@@ -312,8 +312,8 @@ class Replicator:
                 replicated.transferred += size
                 self._applier.published.notify(stream.table)
 
+        message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
         try:
-            message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
             for outgoing in batches:
                 header: SliceBatch | None = outgoing.message
                 if outgoing.rows is not None and (outgoing.rows.ahead or outgoing.rows.pinned):
@@ -336,6 +336,7 @@ class Replicator:
                     replicated.mismatched.add(stream.successor)
                 self.counters.sent_bytes += sum([buffer.nbytes for buffer in body])
         finally:
+            body.clear()  # or a step that the commit unblocks would have to copy the optimizer state
             for outgoing in batches:
                 outgoing.complete(acked=outgoing.message.slice in acked)
             self._applier.published.notify(stream.table)
@@ -488,13 +489,7 @@ class Replicator:
         matches = await self._applier.run_replay(
             replicated.layout, lambda *runners: [replay.run(*runners) for replay in replays]
         )
-        # A backup that was promoted meanwhile may have updated the state that its replay was reading.
-        results = [
-            (replay, is_same)
-            for replay, is_same in zip(replays, matches, strict=True)
-            if (local := replicated.slices.get(replay.index)) and local.backup.n == replay.n
-            if local.primary is None
-        ]
+        results = [*zip(replays, matches, strict=True)]
         mismatched = sum([not is_same for _, is_same in results])
         if mismatched and not self.counters.mismatched_updates:
             log.warning(
@@ -519,11 +514,10 @@ class Replicator:
             min(message.wait, LONG_POLL_FRACTION * self._timeout),
         )
         backup = replicated.backup_at(message.slice)
-        if not backup.arrays or backup.step != message.step:
+        if backup.current is None or backup.step != message.step:
             return Response(PullReply(False, []))
-        backup.shared = True
         version = SliceVersion(message.slice.chain_version, backup.n, backup.step)
-        return Response(PullReply(True, [version]), [backup.arrays[0].data.cast("B")])
+        return Response(PullReply(True, [version]), [backup.current.array.data.cast("B")])
 
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:

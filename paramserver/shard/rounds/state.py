@@ -13,7 +13,7 @@ import numpy as np
 from paramserver.base import Floats, PeerId
 from paramserver.errors import NonFinite, ParamserverError, Rejected
 from paramserver.shard.jobs import Job, Merge
-from paramserver.shard.memory import allocate, allocate_resident, copy_array
+from paramserver.shard.memory import allocate_resident
 from paramserver.shard.messages import Push, RoundRules
 from paramserver.shard.replication.messages import (
     MAX_ENCODED_PUSHES,
@@ -108,7 +108,7 @@ def _copy_encoded(
         if (round_ := rounds.get(index)) is not None and len(round_.encoded) == len(round_.pushes):
             count = len(round_.pushes) + 1
             if count <= MAX_ENCODED_PUSHES and count * payload.size < round_.total.size:
-                copies[index] = copy_array(payload)
+                copies[index] = table.buffers.copy(payload)
     return copies
 
 
@@ -170,8 +170,7 @@ class RoundWork(Work):
     def prepare(self) -> Job:
         """Return the job that computes the new weights and momentum."""
         table = self.table
-        outputs = table.buffers.acquire([slice_.size for slice_ in self._rounds])
-        for (slice_, round_), out in zip(self._rounds.items(), outputs, strict=True):
+        for slice_, round_ in self._rounds.items():
             rate, momentum, _ = table.spec.optimizer.hyperparameters_at(slice_.n)
             share = share_of(round_, slice_.n, slice_.past_rounds)
             self._merges[slice_] = Merge(
@@ -179,7 +178,7 @@ class RoundWork(Work):
                 round_.total,
                 table.trainable_size(slice_),
                 (slice_.weights.array, *slice_.state),
-                (out, *[allocate(slice_.size) for _ in slice_.state]),
+                [table.buffers.empty(slice_.size) for _ in range(1 + len(slice_.state))],
             )
         return Job([*self._merges.values()])
 

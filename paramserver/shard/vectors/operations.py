@@ -133,7 +133,7 @@ class ComputeWork(Work):
                 number in created or number in slice_.vectors or number == GRADIENT
             ):
                 raise Rejected(f"vector {number} already exists, and vectors are immutable")
-            (out,) = self.table.buffers.acquire([slice_.size])
+            out = self.table.buffers.empty(slice_.size)
             ops.append(Combine(summands, out))
             created[number] = out
 

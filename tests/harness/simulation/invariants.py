@@ -156,7 +156,7 @@ class InvariantChecker:
         for slice_ in (table.slices[index] for index, _ in request.slices):
             if slice_.committed is not None and slice_.step > slice_.committed.step + 1:
                 self._violations.append(f"{slice_} is two steps ahead of its backups")
-            oldest = slice_.step - len(slice_._previous)
+            oldest = slice_.step - len(slice_.previous)
             if table.attempt == 1 and oldest > max(self._pushed_step - 1, 0):
                 self._violations.append(f"{slice_} has no weights before step {oldest}")
 

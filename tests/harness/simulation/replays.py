@@ -11,7 +11,6 @@ from unittest import mock
 
 import numpy as np
 
-from paramserver.base.arrays import Floats
 from paramserver.client.routing import GroupCall
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
@@ -21,7 +20,7 @@ from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rounds.state import RoundWork
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import Slice, SliceState
 from paramserver.shard.table import ShardTable
 from paramserver.training.worker.remote_push import RemotePush
 
@@ -56,9 +55,12 @@ class ReplayChecker:
             self._record(work.table, [*work._rounds])
 
         def on_step(work: StepWork, job: Job) -> None:
+            before = {slice_: slice_.n for slice_ in work._closing}
             finish_step(work, job)
             if work.table.spec.has_dense_steps:
-                self._record(work.table, [change.slice for change in work._changes])
+                self._record(
+                    work.table, [slice_ for slice_ in work._closing if slice_.n > before[slice_]]
+                )
 
         async def on_replay(replicator: Replicator, request: Any) -> list[tuple[Replay, bool]]:
             results = await replay_all(replicator, request)
@@ -107,14 +109,14 @@ class ReplayChecker:
             states = self._states.setdefault(
                 (table.name, table.attempt, slice_.index, slice_.n), set()
             )
-            states.add(_bits([slice_.weights.array, *slice_.state]))
+            states.add(_bits(slice_))
 
     def _check_stored(self, table: ReplicatedTable, batch: SliceBatch) -> None:
         local, update = table.slices[batch.slice], batch.update
         states = self._states.get((table.name, table.attempt, batch.slice, local.backup.n), ())
         if not states and update is None:
             return  # initial or restored weights, or a table that has neither steps nor rounds
-        if local.backup.n < batch.n or _bits(local.backup.arrays) not in states:
+        if local.backup.n < batch.n or _bits(local.backup) not in states:
             self._fail(f"a backup of slice {batch.slice} differs from its primary at {batch.n}")
         kind = "steps" if table.layout.has_steps else "rounds"
         if update is not None:
@@ -136,5 +138,5 @@ class ReplayChecker:
             self._fail(f"a backup served weights that slice {index} never had at step {step}")
 
 
-def _bits(arrays: Sequence[Floats]) -> bytes:
-    return b"".join(array.tobytes() for array in arrays)
+def _bits(replica: SliceState) -> bytes:
+    return b"".join(array.tobytes() for array in (replica.weights.array, *replica.state))

@@ -133,6 +133,7 @@ def simulate_scenario(
     with (
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
         suppress_echo(),
+        mock.patch("paramserver.shard.memory.MIN_POOLED_SIZE", 1),  # or no array would be reused
         mock.patch("secrets.token_hex", lambda size: names.randbytes(size).hex()),
         _capture_logs(loop, trace),
         small_limits(() if isinstance(scenario, DetachedScenario) else scenario.limits),

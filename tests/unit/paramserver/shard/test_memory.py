@@ -16,7 +16,7 @@ from paramserver.shard import jobs, loading
 from paramserver.shard import memory as memories
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork
-from paramserver.shard.memory import MAX_RECYCLED, MIN_RECYCLED_SIZE, Recycler
+from paramserver.shard.memory import MIN_POOLED_SIZE, ArrayPool, allocate_resident
 from tests.harness.shard import SIZE, A, FakeShard, LimitedAllocator
 
 ADAM = Optimizer(name="adam")
@@ -116,18 +116,31 @@ def test_initialize_and_restore(memory: LimitedAllocator) -> None:
 
 
 def test_a_copy_is_recycled_only_after_its_last_view_is_gone() -> None:
-    recycler, ones = Recycler(), np.ones(MIN_RECYCLED_SIZE, np.float32)
-    first = recycler.copy(ones)
+    pool, ones = ArrayPool(3), np.ones(MIN_POOLED_SIZE, np.float32)
+    first = pool.copy(ones)
     address, sending = first.ctypes.data, first[8:].data.cast("B")
     del first
-    second = recycler.copy(2 * ones)
+    second = pool.copy(2 * ones)
     assert (np.frombuffer(sending, np.float32) == 1).all()
     del sending
-    third = recycler.copy(3 * ones)
+    third = pool.copy(3 * ones)
     assert (third.ctypes.data, third.flags.writeable) == (address, True)
     assert (set(second), set(third)) == ({2}, {3})
 
     del second, third
-    copies = [recycler.copy(ones) for _ in range(2 * MAX_RECYCLED)]
+    copies = [pool.copy(ones) for _ in range(6)]
     del copies
-    assert len(recycler._free[ones.size]) == MAX_RECYCLED
+    assert len(pool) == 3
+
+
+@pytest.mark.usefixtures("pooled")
+def test_reserve_serves_the_first_push_after_a_checkpoint_began(memory: LimitedAllocator) -> None:
+    shard = FakeShard(optimizer=ADAM)
+    for slice_ in shard.slices:
+        arrays = [allocate_resident(slice_.size) for _ in range(3)]
+        shard.table.buffers.reserve.setdefault(slice_.size, []).extend(arrays)
+    shard.run(work := shard.pin())
+    memory.left = 0
+    apply(shard, lambda: shard.push(A, 0, 1.0))
+    assert not any(shard.table.buffers.reserve.values())
+    assert not shard.copy_pinned(work)[0].any()

@@ -22,7 +22,7 @@ from paramserver.shard import loading, memory
 from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.dense.sums import MAX_HELD_BYTES
-from paramserver.shard.slice import Slice, Weights
+from paramserver.shard.slice import Slice
 from paramserver.shard.table import Work
 from tests.harness.shard import FakeShard, LimitedAllocator
 
@@ -31,6 +31,10 @@ PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
 MICROBATCHES = 4
 SOME = st.sets(st.integers(0, 2), min_size=1).map(sorted)
 """A nonempty set of slice indices."""
+
+
+def address(array: Floats) -> int:
+    return array.ctypes.data
 
 
 def leaf_sum(step: int, span: Span) -> int:
@@ -49,12 +53,12 @@ class Slices(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.memory = LimitedAllocator()
-        self.real = memory.aligned
-        memory.aligned = self.memory
+        self.real = memory.aligned, memory.MIN_POOLED_SIZE
+        memory.aligned, memory.MIN_POOLED_SIZE = self.memory, 1
         self.shard = FakeShard(self.microbatches, PLAIN)
         self.queue: list[Work] = []
         self.sums, self.updates = [0.0] * 3, [0] * 3
-        self.pins: list[tuple[Slice, Weights, bytes]] = []
+        self.replies: list[tuple[memoryview, bytes]] = []
         self.saved: tuple[Floats, list[tuple[int, int]], list[float]] | None = None
 
     def some(self, indices: list[int]) -> list[Slice]:
@@ -82,14 +86,13 @@ class Slices(RuleBasedStateMachine):
     @rule(indices=SOME)
     def pull(self, indices: list[int]) -> None:
         for slice_ in self.some(indices):
-            version = slice_.pin()
-            self.pins.append((slice_, version, version.array.tobytes()))
+            body = slice_.version(None, uncommitted=False).array.data
+            self.replies.append((body, body.tobytes()))
 
-    @precondition(lambda self: self.pins)
+    @precondition(lambda self: self.replies)
     @rule(pick=st.integers(0, 99))
     def sent(self, pick: int) -> None:
-        slice_, version, _ = self.pins.pop(pick % len(self.pins))
-        slice_.unpin(version)
+        self.replies.pop(pick % len(self.replies))
 
     @rule()
     def copy(self) -> None:
@@ -126,34 +129,33 @@ class Slices(RuleBasedStateMachine):
             assert slice_.weights.n == slice_.n == n
 
     @invariant()
-    def pinned_versions_never_change(self) -> None:
-        for _, version, before in self.pins:
-            assert version.array.tobytes() == before
+    def unsent_replies_never_change(self) -> None:
+        for body, before in self.replies:
+            assert body.tobytes() == before
 
     def teardown(self) -> None:
         try:
             self.end()
         finally:
-            memory.aligned = self.real
+            memory.aligned, memory.MIN_POOLED_SIZE = self.real
 
     def end(self) -> None:
         """Finish all work and pulls, and check for leaked arrays."""
         while self.queue:
             self.work(out_of_memory=False)
-        while self.pins:
+        while self.replies:
             self.sent(0)
         self.saved = None
         table, known = self.shard.table, set[int]()
         for slice_ in self.shard.slices:
-            kept = (slice_.current, *slice_._previous)
-            assert not any(version.pins for version in kept if version is not None)
+            kept = (slice_.current, *slice_.previous)
             arrays = [version.array for version in kept if version is not None]
-            known |= {*map(id, (*arrays, *slice_.state))}
-            known |= {id(held.buffer) for held in slice_.sums._held.values()}
-        known |= {id(array) for free in table.buffers._free.values() for array in free}
-        if not {*map(id, self.memory.in_use())} <= known:
+            known |= {*map(address, (*arrays, *slice_.state))}
+            known |= {address(s.buffer) for s in slice_.sums._held.values() if s.buffer is not None}
+        known |= {address(array) for free in table.buffers._free.values() for array in free}
+        if not {*map(address, self.memory.in_use())} <= known:
             gc.collect()  # a raised exception may still reference some
-        assert {*map(id, self.memory.in_use())} <= known, "an array leaked"
+        assert {*map(address, self.memory.in_use())} <= known, "an array leaked"
         assert len(table.buffers) <= 2 * len(self.shard.slices)
 
 

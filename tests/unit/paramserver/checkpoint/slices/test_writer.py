@@ -17,6 +17,7 @@ from paramserver.checkpoint.messages import EndCheckpoint, PinSlices, StoragePat
 from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay
 from paramserver.checkpoint.slices.writer import SliceWriter
 from paramserver.checkpoint.storage.identity import init_storage
+from paramserver.config.spec.table import Optimizer
 from paramserver.errors import BadMessage, NotReady
 from paramserver.rpc.requests import Request, await_response
 from paramserver.shard.messages import SliceRef
@@ -32,7 +33,7 @@ class Primary(FakeShard):
     """The primary of a run's three slices."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(optimizer=Optimizer(name="momentum"))
         self.table.replication = Mock(confirm_condition=lambda _: lambda: True, transferred=0)
 
         async def submit(work: Any) -> None:
@@ -48,7 +49,8 @@ class Primary(FakeShard):
 
     @property
     def pins(self) -> list[int]:
-        return [slice_.weights.pins for slice_ in self.slices]
+        """The number of snapshots that refer to each slice's momentum."""
+        return [len(slice_._state_loans) for slice_ in self.slices]
 
 
 @contextlib.asynccontextmanager

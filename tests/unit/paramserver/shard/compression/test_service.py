@@ -15,7 +15,6 @@ from paramserver.base.arrays import Floats
 from paramserver.config.spec.table import Compression, Consistency, TableSpec
 from paramserver.rpc.requests import Request, await_response
 from paramserver.shard.compression import service as compressed
-from paramserver.shard.compression.shadows import NO_SHADOW
 from paramserver.shard.compression.slices import MAX_INLINE_SIZE, ErrorFeedback, SliceCodec
 from paramserver.shard.messages import Pull, Push, PushedSlice, PushSums, SliceRef, Subtree
 from paramserver.shard.rows.partition import RowMemory
@@ -27,22 +26,21 @@ SPEC = TableSpec(size=MAX_INLINE_SIZE + 1, compression=Compression(codec="int8")
 REFS = [SliceRef(0, 1)]
 
 
-@pytest.mark.parametrize("shadow", [NO_SHADOW, 99])
-async def test_canceled_pull_keeps_its_weights_until_the_thread_is_done(shadow: int) -> None:
+@pytest.mark.usefixtures("pooled")
+async def test_pull_keeps_its_weights_until_the_thread_is_done() -> None:
     table, released = SliceStore().assign("t", SPEC, 0, REFS), threading.Event()
     slice_ = table.slices[0]
-    slice_.restore(np.ones(slice_.size, np.float32), (), 0, 0)
+    ones = np.ones(slice_.size, np.float32)
+    slice_.restore([table.buffers.copy(ones)], 0, 0)
     async with running_applier() as applier:
         applier.run_codec(lambda _: released.wait(60))
-        message = Pull("t", REFS, None, False, worker="w", shadows=(shadow,))
+        message = Pull("t", REFS, None, False, worker="w", shadows=(0,))
         reply = compressed.pull_reply(applier, table, [slice_], message, uncommitted=False, spare=0)
         assert isinstance(reply, asyncio.Future)
-        reply.cancel()
-        await asyncio.wait([reply])
-        pins = slice_.weights.pins
+        for _ in range(3):
+            slice_.publish(table.buffers.copy(2 * ones), bounded=True)
         released.set()
-        await applier.run_codec(lambda _: None)
-        assert (pins, slice_.weights.pins) == (1, 0)
+        assert b"".join((await reply).body) == ones.tobytes()
 
 
 @pytest.mark.parametrize("consistency", ["asp", "bsp"])
@@ -56,7 +54,7 @@ async def test_a_burst_of_pushes_is_not_held_decoded(
     refs = [SliceRef(index, 1) for index in range(spec.slices)]
     table = store.assign("t", spec, 0, refs)
     for slice_ in table.slices.values():
-        slice_.restore(np.zeros(slice_.size, np.float32), (), 0, 0)
+        slice_.restore([np.zeros(slice_.size, np.float32)], 0, 0)
     body = ErrorFeedback(SliceCodec(spec)).encode(np.ones(size, np.float32)).payloads.data
     decode, alive, counts = SliceCodec.decode, list[weakref.ref[Any]](), list[int]()
 

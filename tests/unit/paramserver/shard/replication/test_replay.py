@@ -30,6 +30,7 @@ from paramserver.shard.replication.messages import (
     StepUpdate,
 )
 from paramserver.shard.replication.replicated_table import ReplicatedTable
+from paramserver.shard.slice import SliceState
 from paramserver_kernels.codec import REFERENCE
 from paramserver_kernels.optimizer import OptimizerName
 from tests.harness.shard import ADD, SIZE, FakeShard
@@ -114,7 +115,7 @@ class Chain:
         for slice_ in self.shard.slices:
             backup = self.backup.slices[slice_.index].backup
             assert (
-                np.stack(backup.arrays).tobytes()
+                np.stack(arrays_of(backup)).tobytes()
                 == np.stack([slice_.weights.array, *slice_.state]).tobytes()
             )
             assert slice_.is_committed
@@ -124,6 +125,10 @@ class Chain:
 
 def form_of(update: Any) -> str:
     return "state" if update is None else "pushes" if update.encoded else "sum"
+
+
+def arrays_of(replica: SliceState) -> list[Floats]:
+    return [replica.weights.array, *replica.state]
 
 
 def message_of(outgoing: list[OutgoingBatch]) -> tuple[list[SliceBatch], Floats]:
@@ -182,7 +187,7 @@ def test_backup_that_disagrees_changes_nothing_and_gets_the_state(array: int, el
     chain = Chain("int4")
     chain.merge(2)
     local, outgoing = chain.backup.slices[2], chain.primary.pack()
-    local.backup.arrays[array][element] = 1
+    arrays_of(local.backup)[array][element] = 1
     with pytest.raises(Rejected, match="needs the result of its update"):
         chain.receive(*message_of(outgoing))
     assert (local.backup.n, local.replica.last_index) == (0, 1)
@@ -283,12 +288,12 @@ def test_step_that_cannot_be_replayed_changes_nothing(fault: str) -> None:
     if fault == "lost push":
         assert chain.staging.take(0, PeerId("a", 1), 1, 2) is not None
     else:
-        local.backup.arrays[fault == "moment"][0] = 1
-    before = np.stack(local.backup.arrays)
+        arrays_of(local.backup)[fault == "moment"][0] = 1
+    before = np.stack(arrays_of(local.backup))
     with pytest.raises(Rejected, match="needs the result of its update"):
         chain.receive(*message_of(outgoing))
     assert (local.backup.n, local.replica.last_index) == (1, 2)
-    assert np.array_equal(local.backup.arrays, before)
+    assert np.array_equal(arrays_of(local.backup), before)
     for one in outgoing:
         one.complete(acked=False)
     assert chain.send().update is None

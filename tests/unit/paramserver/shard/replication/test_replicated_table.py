@@ -10,25 +10,21 @@ import pytest
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member, positions_of
 from paramserver.config.spec.table import Optimizer
 from paramserver.errors import BadMessage, Evicted, Moved
 from paramserver.rpc.wire.codec import MAX_MESSAGE_SIZE, pack
-from paramserver.shard.dedup import MAX_WORKERS, DedupLog
+from paramserver.shard.dedup import MAX_WORKERS
 from paramserver.shard.dense.steps import StepWork, unblocked_slices
-from paramserver.shard.dense.sums import StepSums
-from paramserver.shard.memory import BufferPool
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.replication.batching import (
     MAX_ENTRIES,
     BuildBatchesWork,
     OutgoingBatch,
-    build_backup_batches,
+    build_batches,
 )
-from paramserver.shard.replication.messages import DedupEntry, EntryKind, SliceBatch
+from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.replication.replicated_table import ReplicatedTable
-from paramserver.shard.replication.slice_replica import SliceReplica
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver.shard.vectors.messages import CombineVectors, LinearCombination, Summand
@@ -68,7 +64,7 @@ class Peer:
         assert self.replicas is not None
         slices = [*self.replicas.slices.values()]
         if all(one.primary is None for one in slices):
-            return build_backup_batches(slices, 0.0)
+            return build_batches(slices, 0.0)
         work = BuildBatchesWork(self.table, slices, lambda: 0.0)
         assert self.shard.run(work) == [None]
         return work.batches
@@ -93,9 +89,10 @@ def chains(*members: Member) -> ClusterMap:
 def send(sender: Peer, receiver: Peer) -> list[OutgoingBatch]:
     batches = sender.pack()
     receiver.receive(batches)
+    sent = [one._replace(body=[array.copy() for array in one.body]) for one in batches]
     for outgoing in batches:
         outgoing.complete(acked=True)
-    return batches
+    return sent
 
 
 def committed(slices: list[Slice]) -> Floats:
@@ -182,7 +179,11 @@ def test_snapshot_includes_the_two_previous_steps() -> None:
     second.reconfigure(joined)
     second.reconfigure(joined.with_chains(lambda chain: chain._replace(members=(SECOND,))))
     for slice_ in second.shard.slices:
-        assert [slice_.pin(step).array[0] for step in (3, 2, 1)] == [-4.25, -2.5, -1.0]
+        assert [slice_.version(step, uncommitted=False).array[0] for step in (3, 2, 1)] == [
+            -4.25,
+            -2.5,
+            -1.0,
+        ]
 
 
 @pytest.mark.parametrize("gap", [1, 2, 3, 4])
@@ -201,11 +202,16 @@ def test_backup_retains_two_steps_however_many_a_batch_spans(gap: int) -> None:
         send(first, second)
         assert second.replicas is not None
         backup, slice_ = second.replicas.slices[0].backup, first.shard.slices[0]
-        expected = [slice_.pin(old).array[0] for old in (step - 1, step - 2) if old >= 0]
-        assert [weights[0] for weights in backup.previous] == expected
+        expected = [
+            slice_.version(old, uncommitted=False).array[0]
+            for old in (step - 1, step - 2)
+            if old >= 0
+        ]
+        assert [weights.array[0] for weights in backup.previous] == expected
         first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
 
 
+@pytest.mark.usefixtures("pooled")
 def test_steady_state_reuses_three_weight_buffers_and_never_copies_the_state() -> None:
     first, second, both = Peer(FIRST, steps=1), Peer(SECOND, steps=1), chains(FIRST, SECOND)
     first.reconfigure(both)
@@ -221,9 +227,9 @@ def test_steady_state_reuses_three_weight_buffers_and_never_copies_the_state() -
         first.shard.finish(StepWork(table, unblocked_slices(table), first.shard.bodies))
         assert slice_.step == step + 1
         in_flight = first.pack()
-        buffers.append(slice_.weights.array)
+        buffers.append(slice_.weights.array.ctypes.data)
     assert slice_.state is state
-    assert len({*map(id, buffers)}) == 3
+    assert len(set(buffers)) == 3
 
 
 def test_new_primary_serves_once_a_batch_without_weights_is_committed() -> None:
@@ -270,25 +276,26 @@ def test_snapshots_with_long_dedup_logs_are_split_into_several_messages() -> Non
     assert (committed(second.shard.slices) == first.shard.weights()).all()
 
 
-def test_promoted_backup_does_not_reuse_shared_memory() -> None:
-    one = SliceReplica(0, Position(1, ReplicaRole.BACKUP))
-    sent = [np.full(8, step, np.float32) for step in (1, 2)]
-    for step, weights in enumerate(sent, 1):
-        batch = SliceBatch(0, 1, step - 1, step, [None], [], 1, step, step, None)
-        one.backup.apply(batch, [None], [weights], 0, shared=step == 1)
-    buffers = BufferPool()
-    buffers.capacity = 4
-    slice_ = Slice("t/0", 0, 8, 1, buffers, StepSums(8, buffers, "update"), has_steps=True)
-    one.promote(slice_, DedupLog(), retained_steps=2)
-    one.commit()
-    assert slice_.pin(1).array is sent[0]
-    for weights in range(3, 7):
-        slice_.publish(np.full(8, weights, np.float32), bounded=True)
-        one.commit()
-        slice_.free_oldest()
-    used = buffers.acquire([8] * len(buffers))
-    assert used
-    assert not any(np.shares_memory(mine, theirs) for mine in used for theirs in sent)
+@pytest.mark.usefixtures("pooled")
+def test_promoted_backup_does_not_write_to_shared_memory() -> None:
+    first, second, both = Peer(FIRST, steps=1), Peer(SECOND, steps=1), chains(FIRST, SECOND)
+    first.reconfigure(both)
+    second.reconfigure(both)
+    assert second.replicas is not None
+    shared, ones = list[Floats](), np.ones(SIZE, np.float32)
+    for step in range(2):
+        first.shard.finish(first.shard.push_microbatch(step, 0, ones))
+        for outgoing in first.pack():
+            shared += (body := [array.copy() for array in outgoing.body])
+            second.replicas.receive(outgoing.message, body, shared=True)
+            outgoing.complete(acked=True)
+    before = np.concatenate(shared)
+    second.reconfigure(both.with_chains(lambda chain: chain._replace(members=(SECOND,))))
+    assert second.shard.slices[0].version(1, uncommitted=False).array is shared[0]
+    for step in range(2, 8):
+        second.shard.finish(second.shard.push_microbatch(step, 0, ones))
+    assert second.table.step == 8
+    assert np.array_equal(np.concatenate(shared), before)
 
 
 def test_readers_do_not_see_uncommitted_steps() -> None:
@@ -297,7 +304,7 @@ def test_readers_do_not_see_uncommitted_steps() -> None:
     before = committed(first.shard.slices).copy()
     for step in range(2):  # the second one has to wait
         first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
-        assert all(slice_.pin(1).step == 0 for slice_ in first.shard.slices)
+        assert all(slice_.version(1, uncommitted=False).step == 0 for slice_ in first.shard.slices)
         assert (committed(first.shard.slices) == before).all()
 
 

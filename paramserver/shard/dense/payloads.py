@@ -1,0 +1,187 @@
+"""The payloads of a table: what becomes of a BSP step's total. No I/O.
+
+`paramserver.shard.dense.steps` collects and adds the pushes of a step in the same way for every table.
+It then hands each slice's total to the table's payloads. A payload that publishes an array with
+`Slice.publish` gets retention, replication, checkpoints and pulls of that array without further code.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import ClassVar, cast
+
+from paramserver.base import Floats
+from paramserver.config import TableSpec, clip_factor
+from paramserver.shard.dense.sums import SubtreeSum
+from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
+from paramserver.shard.jobs import Average, Checksum, Job, Op, Sum
+from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSum, StepUpdate
+from paramserver.shard.slice import LastUpdate, Slice
+from paramserver.shard.table import ShardTable, record_vectors
+
+MAX_REPLAYED_RANGES = 1024
+"""A step with more parameter groups and unused ranges than this is replicated by its result."""
+
+
+class Payload(ABC):
+    """Turns the totals of one BSP step into the new state of ``slices``, whose step is complete.
+
+    Creating a payload allocates all that it needs, and may fail without changing anything. `plan` and
+    `publish` cannot fail.
+
+    Attributes:
+        owns_total: True if the payload needs each total in an array of the shard. Otherwise a total may
+            be a request's body, or two operands that are still to be added.
+    """
+
+    owns_total: ClassVar[bool] = False
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        self._table, self._slices = table, slices
+
+    def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
+        """Return the operations that compute the new state from each slice's total.
+
+        The totals have their values by the time that these operations run.
+        """
+        return []
+
+    @abstractmethod
+    def publish(self, job: Job) -> None:
+        """Install the new state, and add it to the replication log. The ``job`` has succeeded."""
+
+    def _publish_weights(
+        self, arrays: Sequence[Floats], updates: Mapping[Slice, LastUpdate], *, bounded: bool
+    ) -> None:
+        for slice_, array in zip(self._slices, arrays, strict=True):
+            slice_.publish(array, bounded=bounded)
+            slice_.last_update = updates.get(slice_)
+        if self._table.replication is not None:
+            self._table.replication.record(self._slices, None)
+
+
+class DenseWeights(Payload):
+    """Applies the table's optimizer to the mean gradient, and keeps that for backups that replay it."""
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        super().__init__(table, slices)
+        for slice_ in slices:
+            slice_.writable_state()
+        self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
+        self._kept = {s: table.gradients.empty(s.size) for s in slices if table.replays_steps(s)}
+        self._replayed: list[tuple[Change, list[EncodedSum], list[Floats], Checksum]] = []
+
+    def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
+        """Return the optimizer's operations."""
+        clip_norm, changes, ops = self._table.spec.optimizer.clip_norm, [], []
+        for slice_, total, out in zip(self._slices, totals, self._outputs, strict=True):
+            sums, scale = slice_.sums, 1 / (total.weight or 1.0)
+            values, addend = [operand.values for operand in total.operands] or (total.values, None)
+            assert values is not None
+            change = Change(slice_, values, scale, total.norm, out, addend)
+            change.learning_rate, change.groups = sums.learning_rate, sums.groups
+            change.unused, change.state_scale = total.unused, 1 / max(total.examples, 1)
+            if clip_norm is not None:
+                assert sums.global_norm is not None
+                change.clip = clip_factor(sums.global_norm * scale, clip_norm)
+            changes.append(change)
+            if (
+                slice_ in self._kept
+                and len(change.groups) + len(change.unused) <= MAX_REPLAYED_RANGES
+            ):
+                ops += self._keep_for_replay(change, total, self._kept[slice_])
+        return [*ops, *update_ops(self._table, changes), *(last for *_, last in self._replayed)]
+
+    def _keep_for_replay(self, change: Change, total: SubtreeSum, kept: Floats) -> list[Op]:
+        """Keep a step's gradient for the backup, in its smallest form, unless the result is smaller.
+
+        The result is no larger than the summed gradient if the optimizer has no state.
+
+        Returns:
+            The operations that write the summed gradient to ``kept``, if that form was chosen.
+        """
+        slice_ = change.slice
+        checksum = Checksum((change.out, *slice_.state))
+        pushes = sorted(total.encoded, key=lambda push: push[0].start)
+        sums, payload = [sum_ for sum_, _ in pushes], [p for sum_, p in pushes if not sum_.token]
+        if (
+            sum([sum_.stop - sum_.start for sum_ in sums]) == len(total.span)
+            and len(sums) <= MAX_ENCODED_PUSHES
+            and sum([part.size for part in payload]) < slice_.size
+            and self._table.spec.optimizer.clip_value is None
+        ):
+            self._replayed.append((change, sums, payload, checksum))
+        elif slice_.state:
+            summands = [(part, 1) for part in (change.gradient, change.addend) if part is not None]
+            change.gradient, change.addend = kept, None
+            self._replayed.append((change, [], [kept], checksum))
+            return [Sum(kept, summands, first=True)]
+        return []
+
+    def publish(self, job: Job) -> None:
+        """Publish the new weights."""
+        updates = {}
+        for c, sums, payload, checksum in self._replayed:
+            factors = c.scale, c.clip, c.learning_rate, c.groups, c.unused, c.state_scale
+            updates[c.slice] = LastUpdate(StepUpdate(*factors, sums, checksum.result), payload)
+        self._publish_weights(self._outputs, updates, bounded=job.bounded)
+
+
+class SparseRows(Payload):
+    """Updates the rows of the table's sparse tables. The dense weights must be published after them."""
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        super().__init__(table, slices)
+        gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in slices]
+        self._update = plan_rows(table, gradients, None, may_refuse=False)
+
+    def publish(self, job: Job) -> None:
+        """Write the new rows."""
+        if self._update is not None:
+            self._update.apply()
+
+
+class MeanWeights(Payload):
+    """Replaces the weights by the mean of the pushed weights, as parameter averaging does."""
+
+    owns_total = True
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        super().__init__(table, slices)
+        self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
+
+    def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
+        """Return the divisions by the number of examples."""
+        return [
+            Average(cast(Floats, total.values), total.examples, out)
+            for total, out in zip(totals, self._outputs, strict=True)
+        ]
+
+    def publish(self, job: Job) -> None:
+        """Publish the means."""
+        self._publish_weights(self._outputs, {}, bounded=False)
+
+
+class SolverGradient(Payload):
+    """Stores the total as a solver's vector. The solver changes the weights later."""
+
+    owns_total = True
+
+    def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
+        """Keep the totals, which need no further operation."""
+        self._gradients = [cast(Floats, total.values) for total in totals]
+        return []
+
+    def publish(self, job: Job) -> None:
+        """Store the gradients."""
+        for slice_, gradient in zip(self._slices, self._gradients, strict=True):
+            slice_.vectors.set_gradient(slice_.step, gradient)
+            record_vectors(self._table, slice_)
+
+
+def payloads_of(spec: TableSpec) -> list[type[Payload]]:
+    """Return a table's kinds of payload, in the order in which they are published."""
+    if spec.combine == "update":
+        return [SparseRows, DenseWeights] if spec.rows else [DenseWeights]
+    return [MeanWeights if spec.combine == "mean" else SolverGradient]
