@@ -7,11 +7,28 @@ from collections.abc import Iterable
 import pytest
 
 from tests.harness.simulation.runner import simulate
+from tests.harness.simulation.scenario import generate_scenario
+from tests.harness.simulation.slow_network import generate_slow_network
 
 SEEDS_PER_TEST = 5
 CI_SEEDS = 40
 SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
 """Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
+OVERLAP_PATHS = {
+    "pushes of several staged sums",
+    "microbatches started ahead",
+    "abandoned microbatches",
+    "overlapped gradients with NaN",
+}
+REPLAY_PATHS = {
+    "steps replayed with clipping",
+    "steps replayed with groups",
+    "steps forwarded by a backup",
+    "mismatched steps",
+    "pulls from a backup",
+    "failed pulls from a backup",
+}
+COMPRESSED_REPLAY_PATHS = {"steps replicated as pushes", "pushes handed to a backup"}
 
 
 def failures_of(seeds: Iterable[int], *, rows: bool = False, slow_network: bool = False) -> str:
@@ -52,6 +69,23 @@ def test_invariants_hold_with_sparse_tables(first: int) -> None:
 @pytest.mark.parametrize("first", range(2000, 2500, 50))
 def test_invariants_hold_for_many_more_seeds_with_sparse_tables(first: int) -> None:
     assert failures_of(range(first, first + 50), rows=True) == ""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("slow_network", "paths"),
+    [(False, OVERLAP_PATHS | REPLAY_PATHS), (True, COMPRESSED_REPLAY_PATHS)],
+    ids=["uncompressed", "compressed"],
+)
+def test_seeds_with_several_hosts_reach_the_rare_paths(slow_network: bool, paths: set[str]) -> None:
+    generate = generate_slow_network if slow_network else generate_scenario
+    for seed in range(200):
+        scenario = generate(seed)
+        if paths and scenario.hosts and scenario.spec.table.has_dense_steps:
+            result = simulate(seed, slow_network=slow_network)
+            assert result.failure is None, seed
+            paths = {path for path in paths if not result.events.get(path)}
+    assert not paths
 
 
 def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
