@@ -58,8 +58,8 @@ class Experiment:
         member.start()
         return member
 
-    def notices(self) -> list[str]:
-        return [e["message"] for e in self.state["events"] if e["kind"] == "microbatches"]
+    def notices(self, kind: str = "microbatches") -> list[str]:
+        return [e["message"] for e in self.state["events"] if e["kind"] == kind]
 
 
 Observe = Callable[[Experiment], Awaitable[None]]
@@ -222,6 +222,6 @@ def test_replacement_of_a_dead_worker_adds_no_microbatch(train: Train) -> None:
 def test_run_names_the_setting_that_would_help_unequal_workers(train: Train) -> None:
     async def observe(run: Experiment) -> None:
         await run.after_steps(20)
-        assert ["train.microbatches = 16" in notice for notice in run.notices()] == [True]
+        assert ["train.microbatches = 16" in notice for notice in run.notices("hint")] == [True]
 
     train(observe, 1, 2, microbatches=2)
