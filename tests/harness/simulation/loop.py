@@ -127,7 +127,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         random: The only source of randomness.
         max_callbacks: The livelock limit.
         violations: Invariant violations; the first one aborts the simulation.
-        wrap_call: If set, returns what an executor runs in place of each call.
+        wrap_call: If set, returns what an executor runs in place of each call, except on a worker's
+            compute thread.
     """
 
     _stopping: bool  # set by asyncio's stop
@@ -218,9 +219,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Future[T]:
         """Run a function on the loop, and deliver its result after a random duration."""
         process = self.running()
-        if getattr(executor, "_thread_name_prefix", None) == "storage":
+        if (threads := getattr(executor, "_thread_name_prefix", None)) == "storage":
             executor = None  # these threads wait for a disk, and several of them at a time
-        if self.wrap_call is not None:
+        if self.wrap_call is not None and threads != "compute":
             func, args = self.wrap_call(partial(func, *args)), ()
         bounds = process.min_work, process.work
         if executor is None:
