@@ -436,7 +436,9 @@ class BspTrainer(Trainer):
                     [self._sums[s].values] if s in self._sums else [out, *lefts]
                     for s in sorted(pushed, key=lambda span: span.start)  # as the push lists them
                 ]
-                await stack.enter_async_context(overlap.staging(step, summands, overlapped.staged))
+                rank = min(span.start for span in pushed) // sum(map(len, pushed))  # an estimate
+                staging = overlap.staging(step, summands, rank, overlapped.staged)
+                await stack.enter_async_context(staging)
             result, rows, seconds = await (
                 self._finish_ahead(ahead)
                 if ahead is not None

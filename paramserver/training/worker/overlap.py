@@ -106,23 +106,25 @@ class Overlap:
 
     @contextlib.asynccontextmanager
     async def staging(
-        self, step: int, summands: Summands, staged: dict[int, asyncio.Task[int]]
+        self, step: int, summands: Summands, rank: int, staged: dict[int, asyncio.Task[int]]
     ) -> AsyncIterator[None]:
         """Stage the finished slices of a push's sums, until the ``async with`` block ends.
 
         The block must end before any of the ``summands`` is modified. ``staged`` receives the task
-        that stages each slice, which the caller then owns; see `WorkerTable.stage`.
+        that stages each slice, which the caller then owns; see `WorkerTable.stage`. If a shard has
+        no room for the sums of all workers, only those of low ``rank`` stage there.
         """
 
         async def stage_finished() -> None:
             while await window.acquire():
-                while not self._table.is_remote(index := await self._finished.get()):
+                while (index := await self._finished.get()) not in stageable:
                     pass
                 part = slice(*self._bounds[index : index + 2])
                 body = [_add_up(arrays, part).data.cast("B") for arrays in summands]
                 staged[index] = asyncio.create_task(self._table.stage(index, step, body))
                 staged[index].add_done_callback(lambda _: window.release())
 
+        stageable = self._table.stageable((rank + 1) * len(summands))
         window = asyncio.Semaphore(STAGING_WINDOW)
         task = asyncio.create_task(stage_finished())
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,7 @@ from paramserver.client import (
     StepPush,
     TableClient,
 )
-from paramserver.cluster import Member
+from paramserver.cluster import STAGED_COPIES, Member
 from paramserver.config import Groups
 from paramserver.errors import BadMessage, ParamserverError, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, Encoded, ErrorFeedback, SliceCodec, fits_event_loop
@@ -58,9 +59,20 @@ class WorkerTable(TableClient):
     def _primary(self, index: int) -> Member:
         return self.router.source.view.map.members[self.router.entry.chains[index][0]]
 
-    def is_remote(self, index: int) -> bool:
-        """Return True if the primary of slice ``index`` is on another host than the worker."""
-        return self._primary(index).host != self._host
+    def stageable(self, bodies: int) -> set[int]:
+        """Return the slices whose primaries are on other hosts, and have room for staged sums.
+
+        ``bodies`` is the number of sums of each slice that must fit, this worker's included. A sum that
+        a shard refuses would have to be sent twice.
+        """
+        entry, members = self.router.entry, self.router.source.view.map.members
+        held = Counter(chain[0] for chain in entry.chains)
+        return {
+            index
+            for index, (primary, *_) in enumerate(entry.chains)
+            if members[primary].host != self._host
+            and bodies * held[primary] <= STAGED_COPIES * entry.slices
+        }
 
     async def stage(
         self, index: int, step: int, body: Sequence[memoryview], replica: Member | None = None
