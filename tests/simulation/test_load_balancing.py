@@ -222,6 +222,7 @@ def test_replacement_of_a_dead_worker_adds_no_microbatch(train: Train) -> None:
 def test_run_names_the_setting_that_would_help_unequal_workers(train: Train) -> None:
     async def observe(run: Experiment) -> None:
         await run.after_steps(20)
-        assert ["train.microbatches = 16" in notice for notice in run.notices("hint")] == [True]
+        (hint,) = run.notices("hint")
+        assert "train.microbatches = 3 " in hint
 
     train(observe, 1, 2, microbatches=2)
