@@ -143,8 +143,8 @@ def test_both_programs_print_the_version() -> None:
             "--resume needs a value (as in `paramserver train --resume runs/NAME`)",
         ),
         (
-            "train a --output",
-            "--output needs a value (use --output <path>): see",
+            "train a --seed",
+            "--seed needs a value (use --seed <int>): see",
         ),
         (
             "train iris 3",
