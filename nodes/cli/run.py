@@ -44,7 +44,7 @@ def run(
         paramserver run --output /shared/runs/first --resume auto train.py
         paramserver run --set mode=diloco --set train.compression=int8 train.py
     """
-    from nodes.frameworks import ScriptSession, check_same_script, load_script_config
+    from nodes.frameworks import ScriptSession, check_same_script, load_script_config, script_hash
     from paramserver.training import new_run_name
 
     if parent is not None:
@@ -74,7 +74,7 @@ def run(
         session = ScriptSession(result, output=target, join=given.join, checkpoint=checkpoint)
         if auto and checkpoint is not None:
             check_same_script(checkpoint, config, script)
-            if command.report_finished(session, config):
+            if command.report_finished(session, config, script_hash(script)):
                 return
         with name_listen_in_errors(listen):
             prepare = partial(session.prepare, config, script, show, parent)

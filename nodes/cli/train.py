@@ -157,9 +157,20 @@ class Foreground:
             self._result.run = checkpoint.spec.name
         return target, checkpoint
 
-    def report_finished(self, session: Session[Any], settings: RunSettings) -> bool:
-        """Return True if the resumed run has finished. The command then prints its saved result."""
+    def report_finished(
+        self, session: Session[Any], settings: RunSettings, script_hash: str | None = None
+    ) -> bool:
+        """Return True if the resumed run has finished. The command then prints its saved result.
+
+        Raises:
+            UserError: The run finished with a script that had another hash than ``script_hash``.
+        """
         if (saved := finished_result(session.directory, session.location, settings)) is not None:
+            if (saved.settings or {}).get("script_hash") != script_hash:
+                raise UserError(
+                    f"script: it was edited after the run in {session.location} had finished: "
+                    "choose another --output, or pass that run to --resume"
+                )
             echo(f"run {saved.run} has already finished")
             for field in fields(saved):
                 setattr(self._result, field.name, getattr(saved, field.name))

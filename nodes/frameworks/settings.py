@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Literal, Self
 
 from pydantic import model_validator
 
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
-from paramserver.base import content_hash
+from paramserver.base import content_hash, open_file
 from paramserver.checkpoint import Checkpoint
 from paramserver.config import field_error, load
 from paramserver.errors import BadCheckpoint, ConfigurationError
@@ -96,6 +98,13 @@ def script_fingerprint(script: Sequence[str]) -> str:
     is kept in the coordinator.
     """
     return content_hash(os.fsencode(shlex.join(script)))[:16]
+
+
+def script_hash(script: Sequence[str]) -> str | None:
+    """Return a hash of the content of a script's file, or None if this machine cannot read it."""
+    with contextlib.suppress(OSError), open_file(Path(script[0])) as file:
+        return content_hash(file.read())
+    return None
 
 
 def stored_script_config(checkpoint: Checkpoint) -> ScriptConfig:

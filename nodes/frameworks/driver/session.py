@@ -17,7 +17,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
 from nodes.frameworks.messages import Line, ScriptEnd
-from nodes.frameworks.settings import LISTENER_KEYS, ScriptConfig, stored_script_config
+from nodes.frameworks.settings import LISTENER_KEYS, ScriptConfig, script_hash, stored_script_config
 from nodes.frameworks.task import ScriptTask, description_of
 from nodes.run import (
     LaunchedPeers,
@@ -88,7 +88,11 @@ class ScriptSession(Session[ScriptTask]):
                 )
             config = self._config = config.model_copy(update={"cluster": cluster})
         join = to_options({"--join": self._join}) if self._joined else None
-        self.result.settings = {"script": list(script), **config.dump()}
+        self.result.settings = {
+            "script": list(script),
+            "script_hash": script_hash(script),
+            **config.dump(),
+        }
         peers = plan_peers(config, self.result.run, self.directory, script=script, join=join)
         if parent is not None:
             shards = {name: peers.job.commands[name] for name in sorted(peers.shards)}

@@ -136,6 +136,9 @@ def test_the_same_command_resumes_a_script(tmp_path: Path) -> None:
     assert_trained(home)
     check_finished(home, result, "run", *job)
     assert len(passed(home)) == 1
+    with (home / "code/fit.py").open("a") as script:
+        script.write("print()\n")
+    assert "was edited" in refusal(home, "run", *job)
 
 
 @pytest.mark.parametrize(
