@@ -2,11 +2,12 @@
 
 All calls block. The log's directory has these files:
 
-    log/SEGMENT-NUMBER.json     a record: the manifest of a checkpoint, or a seal, which is empty
-    log/SEGMENT-NUMBER.ack      says that this record is a manifest, and was acknowledged
-    log/SEGMENT-NUMBER.damaged  says that a restore has given this checkpoint up
-    log/dropped                 says that the table was dropped
-    SEGMENT-NUMBER-NAME/        the files that a manifest lists
+    log/SEGMENT-NUMBER.json        a record: the manifest of a checkpoint, or a seal, which is empty
+    log/SEGMENT-NUMBER.ack         says that this record is a manifest, and was acknowledged
+    log/SEGMENT-NUMBER.damaged     says that a restore has given this checkpoint up
+    log/SEGMENT-NUMBER.superseded  says that the user has continued the run from an older checkpoint
+    log/dropped                    says that the table was dropped
+    SEGMENT-NUMBER-NAME/           the files that a manifest lists
 
 A checkpoint is committed by creating its manifest at the next position, which only one writer can
 do. The manifest is created after all other files, so a checkpoint is either complete or absent.
@@ -83,6 +84,7 @@ class LogListing(NamedTuple):
         acknowledged: The positions of the checkpoints that were acknowledged.
         damaged: The positions of the checkpoints that a restore has found damaged and skipped.
         dropped: True if the table was dropped.
+        lineage: Like ``checkpoints``, but without those that are marked as superseded.
     """
 
     next: LogPosition
@@ -90,6 +92,7 @@ class LogListing(NamedTuple):
     acknowledged: set[LogPosition]
     damaged: set[LogPosition]
     dropped: bool
+    lineage: list[LogPosition]
 
     @property
     def newest(self) -> LogPosition | None:
@@ -118,9 +121,10 @@ class CheckpointLog:
             following = LogPosition(last.segment + 1, 0)
             if last in checkpoints:
                 following = LogPosition(last.segment, last.number + 1)
-        newest_first = sorted(checkpoints, reverse=True)
+        newest_first, dropped = sorted(checkpoints, reverse=True), _TOMBSTONE in sizes
+        lineage = sorted(checkpoints - having(".superseded"), reverse=True)
         return LogListing(
-            following, newest_first, acknowledged, having(".damaged"), _TOMBSTONE in sizes
+            following, newest_first, acknowledged, having(".damaged"), dropped, lineage
         )
 
     def open(self, segment: int) -> LogListing:
@@ -161,6 +165,8 @@ class CheckpointLog:
         if listing.dropped:
             raise Rejected(f"{self.location} was deleted when its table was dropped: drop it again")
         if listing.next.segment > segment:
+            if listing.damaged.intersection(listing.checkpoints[:1]):
+                raise Fenced(f"{self.location} has been rolled back: restart the shards")
             raise self._fenced()
 
     def _fenced(self) -> Fenced:
@@ -250,6 +256,10 @@ class CheckpointLog:
         """Record that a checkpoint is damaged, so that `collect` keeps another one in its place."""
         self.directory.create(f"log/{position}.damaged", b"")
 
+    def supersede(self, position: LogPosition) -> None:
+        """Record that the later checkpoints do not descend from this one, so none falls back to it."""
+        self.directory.create(f"log/{position}.superseded", b"")
+
     def _is_complete(self, manifest: Manifest, sizes: Mapping[str, int] | None = None) -> bool:
         """Return True if each file of a checkpoint exists and has the size that its manifest lists."""
         sizes = sizes if sizes is not None else self.directory.list(manifest.folder)
@@ -261,8 +271,8 @@ class CheckpointLog:
 
         The invariant is that damage to one checkpoint never causes the deletion of another that is
         still needed. A checkpoint counts toward ``keep`` only if its manifest is intact, all its files
-        have their sizes, and no restore has given it up. Nothing at all is deleted unless the newest
-        checkpoint passes these checks.
+        have their sizes, and it was neither given up nor superseded. Nothing at all is deleted unless
+        the newest checkpoint passes these checks.
 
         For example, a run keeps 2 checkpoints, and has those of steps 100 and 200. A restore finds a
         flipped bit in the second, gives it up, and falls back to step 100. When the run has committed
@@ -275,7 +285,7 @@ class CheckpointLog:
         listing, sizes = self.listing(), self.directory.list("")
         folders: dict[LogPosition, str] = {}
         kept: list[LogPosition] = []
-        for position in listing.checkpoints:
+        for position in listing.lineage:
             if len(kept) < keep and (manifest := self._read_if_intact(position)) is not None:
                 folders[position] = f"{manifest.folder}/"
                 if position not in listing.damaged and self._is_complete(manifest, sizes):

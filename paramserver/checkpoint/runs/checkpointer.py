@@ -54,6 +54,8 @@ from paramserver.errors import (
 from paramserver.scheduler import Run, SavedProgress
 from paramserver.scheduler.messages import ResumeRun
 
+_OPERATOR_KEYS = ("learning_rate", "batch_size", "disabled")
+"""The keys of the scheduler's state that an operator can change while a run is paused."""
 _Write = Callable[[int, int, Sequence[Content]], Awaitable[None]]
 _Read = Callable[[int, int, SliceFile], Awaitable[bytes]]
 
@@ -81,6 +83,7 @@ class Checkpointer:
         self._calls = StorageCalls(None, spec.recovery_timeout)
         self._slots = asyncio.Semaphore(THREADS)  # limits the files in this process's memory
         self._tries = itertools.count(1)
+        self._named: Checkpoint | None = None  # the checkpoint that the user chose to resume from
         self.relays_next = False
 
     def close(self) -> None:
@@ -96,7 +99,7 @@ class Checkpointer:
         keep: int,
         training: bool,
     ) -> Checkpoint:
-        """Try once to take a checkpoint. While a run is paused, its last checkpoint is returned.
+        """Try once to take a checkpoint. If nothing has changed, the last checkpoint is returned.
 
         Args:
             log: Where to commit the checkpoint.
@@ -119,15 +122,12 @@ class Checkpointer:
             async with self.snapshots.session(reserve=training) as pin:
                 state, snapshot = await self.snapshots.take(pin)
                 version = spec.attempt, step_of(state)
-                is_own = previous is not None and previous.owner == log.owner
-                if (
-                    training
-                    and previous
-                    and is_own
-                    and attempt_and_step(previous.folder) == version
-                ):
-                    log.newest = previous
-                    return Checkpoint.of(checkpoints, previous)
+                if training and previous and previous.owner == log.owner:
+                    last = Checkpoint.of(checkpoints, previous)
+                    same_settings = all(last.run[key] == state[key] for key in _OPERATOR_KEYS)
+                    if same_settings and attempt_and_step(previous.folder) == version:
+                        log.newest = previous
+                        return last
                 files = await opaque_files(state)
                 folders.append(folder_name(position, *version, f"{log.owner}{next(self._tries):x}"))
                 await self._collect(log, keep)  # frees the room that a crashed driver's files take
@@ -159,6 +159,8 @@ class Checkpointer:
             raise
         await run(log.commit, position, manifest)
         self.relays_next = False
+        if self._named is not None:
+            await run(log.supersede_after, self._named)
         await self._collect(log, keep)
         return checkpoint
 
@@ -216,6 +218,7 @@ class Checkpointer:
         """
         folder, slices = checkpoint.manifest.folder, checkpoint.manifest.slices
         read = FolderFiles(self._calls, checkpoint.log, folder).read
+        self._named = checkpoint if checkpoint.is_named else None
         await self._load(slices, folder, _path_of(checkpoint.log.directory), read)
         await self._resume(checkpoint.run, max(one.updates for one in slices))
 

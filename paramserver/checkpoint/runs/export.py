@@ -165,7 +165,10 @@ async def export_model(
     manifest, calls = checkpoint.manifest, StorageCalls(None, checkpoint.spec.recovery_timeout)
     with contextlib.closing(calls), ModelExport(manifest.spec, path.parent, calls) as export:
         files = FolderFiles(calls, checkpoint.log, manifest.folder)
-        await export.read_from(files, manifest.slices, rows=True)
+        try:
+            await export.read_from(files, manifest.slices, rows=True)
+        except BadCheckpoint as error:
+            raise checkpoint.with_advice(error) from None
         export.save(path, lambda dense: save(checkpoint, dense, export.weights()))
 
 

@@ -75,7 +75,7 @@ class RunLog:
 
     def positions(self) -> list[LogPosition]:
         """Return the positions of the run's checkpoints, the newest first. Some may be damaged."""
-        return [at for at in self.checkpoints.listing().checkpoints if at.segment >= self._since]
+        return [at for at in self.checkpoints.listing().lineage if at.segment >= self._since]
 
     def latest(self, start: Checkpoint | None = None) -> Checkpoint | None:
         """Return the run's newest valid checkpoint, if it has any; raises like `newest_valid`.
@@ -102,6 +102,17 @@ class RunLog:
         with self._fencing():
             self.checkpoints.commit(position, manifest)
         self.newest = manifest
+
+    def supersede_after(self, start: Checkpoint) -> None:
+        """Mark the checkpoints that earlier drivers took after ``start``, if that is in this log.
+
+        Call this once the driver has committed a checkpoint that descends from ``start``.
+        """
+        first, _ = parse_position(start.manifest.folder)
+        if first is not None and self.checkpoints.directory.list(start.manifest.folder):
+            for position in self.positions():
+                if position > first and position.segment != self.segment:
+                    self.checkpoints.supersede(position)
 
     def add_copy(
         self, manifest: Manifest, source: Path, on_progress: OnProgress = lambda _: None

@@ -103,6 +103,17 @@ class Checkpoint:
         with open_atomic(path) as file:
             file.writelines(self.log.stream(self.manifest.folder, name, self.manifest.opaque[name]))
 
+    def verify(self) -> None:
+        """Read all files that a run needs to resume; raises like `read`."""
+        for name in sorted(self.manifest.files.keys() - {BEST_FILE}):
+            deque(self.log.stream(self.manifest.folder, name, self.manifest.files[name]), maxlen=0)
+
+    def with_advice(self, damage: BadCheckpoint) -> BadCheckpoint:
+        """Return the error for ``damage`` to this checkpoint, which names an older one to use."""
+        position, _ = parse_position(self.manifest.folder)
+        assert position is not None
+        return _unusable(self.log, {position: damage})
+
     def previous(self, damage: BadCheckpoint) -> Checkpoint:
         """Give this checkpoint up because of ``damage``, and return the newest valid one before it.
 
@@ -180,9 +191,9 @@ def load_latest(location: Path) -> Checkpoint:
     if not isinstance(location, ObjectUrl) and not location.is_dir():
         raise BadCheckpoint(f"{location}: no such directory")
     checkpoints = open_log(run)
-    positions = checkpoints.listing().checkpoints
+    positions = (listing := checkpoints.listing()).lineage
     if is_named := bool(_FOLDER.fullmatch(location.name)):
-        positions = [one for one in positions if one == parse_position(location.name)[0]]
+        positions = [one for one in listing.checkpoints if one == parse_position(location.name)[0]]
     checkpoint = newest_valid(checkpoints, positions)
     # A writer that failed leaves a folder with the same position as the next checkpoint.
     if checkpoint is None or (is_named and checkpoint.manifest.folder != location.name):
@@ -207,9 +218,7 @@ def _first_valid(
     positions: Sequence[LogPosition],
     damage: dict[LogPosition, BadCheckpoint],
 ) -> Checkpoint:
-    has_settings = bool(
-        damage
-    )  # the caller has read the manifest of the checkpoint that it gave up
+    has_settings = bool(damage)  # the caller has read the manifest that it gave up
     for at, position in enumerate(positions):
         try:
             manifest = checkpoints.read(position)
@@ -224,10 +233,20 @@ def _first_valid(
         if damage:
             _announce_fallback(checkpoint, damage, has_settings=has_settings)
         return checkpoint
-    reasons = "; ".join(map(str, damage.values()))
-    raise BadCheckpoint(
-        f"{reasons}: put back a copy, because no older checkpoint can take its place"
-    )
+    raise _unusable(checkpoints, damage)
+
+
+def _unusable(
+    checkpoints: CheckpointLog, damage: Mapping[LogPosition, BadCheckpoint]
+) -> BadCheckpoint:
+    """Return the error for damaged checkpoints from which there is no automatic fallback."""
+    advice, listing = "because no older checkpoint can take its place", checkpoints.listing()
+    for position in reversed(listing.lineage):
+        if position < min(damage) and position not in listing.damaged:
+            with contextlib.suppress(BadCheckpoint):
+                folder = checkpoints.read(position).folder
+                advice = f"or pass the older checkpoint {checkpoints.location}/{folder}"
+    return BadCheckpoint(f"{'; '.join(map(str, damage.values()))}: put back a copy, {advice}")
 
 
 def _announce_fallback(

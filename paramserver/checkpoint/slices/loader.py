@@ -99,8 +99,8 @@ class SliceLoader:
         # Other shards may have loaded a manifest that has been deleted since.
         if position is None or str(position) < (stored.restoring or ""):
             raise BadCheckpoint(
-                f"{checkpoints.location}/log/{stored.restoring}.json is missing: put back a copy, or "
-                "restart the cluster to restore the table from an older checkpoint"
+                f"{checkpoints.location}/log/{stored.restoring}.json is missing or was rolled back: "
+                "put back a copy, or restart the cluster to restore the table from an older checkpoint"
             )
 
         async def load(slices: Iterator[Slice]) -> None:

@@ -324,6 +324,9 @@ class Driver:
             await records.delete_outcome(name)
             if self.plan.resume is None:  # an attempt may have died before its first checkpoint
                 set_best_aside(self.output)
+            elif self.plan.tenure:  # only now does a successor know that it needs the checkpoint
+                checkpoint = self.plan.resume.checkpoint
+                echo(f"resuming from {checkpoint.directory}, at step {checkpoint.step}")
 
     def _check_tenure(self) -> None:
         """Raise `LockLost` if another driver has taken the run over."""

@@ -45,14 +45,22 @@ class Resume:
         """Return the same from the checkpoint before; see `Checkpoint.previous`. Blocks."""
         return self.from_older(self.checkpoint.previous(damage))
 
+    def verified(self) -> Resume:
+        """Read the checkpoint's files, and fall back until they are intact. Blocks."""
+        try:
+            self.checkpoint.verify()
+        except BadCheckpoint as error:
+            return self.fall_back(error).verified()
+        return self
+
     def from_older(self, older: Checkpoint) -> Resume:
         """Return the same from an older checkpoint.
 
         The learning rate and the batch size may have changed since. A fallback must not undo that.
         """
         newer = self.checkpoint
-        run = {**older.run, "learning_rate": newer.run["learning_rate"]}
         batch_size = self.batch_size or int(newer.run["batch_size"])
+        run = {**older.run, "learning_rate": newer.run["learning_rate"], "batch_size": batch_size}
         return Resume(replace(older, run=run, home=newer.home), batch_size, self.overrides)
 
 

@@ -12,11 +12,12 @@ from unittest import mock
 import pytest
 
 from nodes.builtin.driver.detached import submitting
-from paramserver.checkpoint import MIN_KEPT, CheckpointLog, StorageCalls
+from paramserver.checkpoint import MIN_KEPT, CheckpointLog, StorageCalls, load_latest
 from paramserver.checkpoint.messages import StoragePath
 from paramserver.checkpoint.runs import checkpointer
 from paramserver.checkpoint.slices.files import FolderFiles
 from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.scheduler import Run
 from paramserver.training.driver.saver import RunSaver
 from tests.harness.cluster import recipe_of, train
 
@@ -78,3 +79,22 @@ async def test_damaged_checkpoint_does_not_end_a_run_that_the_cluster_stands_by_
     ):
         async with submitting.standing_by(mock.Mock(), plan):
             assert "a slice is missing" in capsys.readouterr().err
+
+
+async def test_checkpoint_of_the_same_step_is_repeated_only_for_a_new_setting(
+    tmp_path: Path,
+) -> None:
+    folders, progress = [], Run.progress
+
+    def with_rate(run: Run, now: float) -> dict[str, Any]:
+        return progress(run, now) | {"learning_rate": 0.5}
+
+    async def checkpoint(saver: RunSaver, *_: object) -> None:
+        for state in (progress, progress, with_rate):
+            with mock.patch.object(Run, "progress", state):
+                folders.append((await saver.checkpoint())[0])
+
+    with mock.patch.object(RunSaver, "save_final", checkpoint):
+        await train(recipe_of(train__epochs=1), tmp_path, both=1)
+    assert folders[0] == folders[1] != folders[2]
+    assert load_latest(tmp_path).run["learning_rate"] == 0.5

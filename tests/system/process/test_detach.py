@@ -199,6 +199,7 @@ def test_a_detached_run_falls_back_from_a_flipped_bit(tmp_path: Path, zookeeper:
         attached = cluster.command("user", "runs", "attach", name, "--json")
         assert f"{key} is damaged" in attached.stderr
         assert "falling back" in attached.stderr
+        assert "resuming from" in attached.stderr
         result = json.loads(attached.stdout)
         assert load_latest(tmp_path / "user" / result["checkpoint"]).spec.attempt > 1
         assert sha256(tmp_path / "user" / result["model_file"]) == cluster.undisturbed()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import shlex
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -65,6 +66,8 @@ async def require_storage(recipe: Recipe, join: str | None) -> None:
 
 async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
     """Submit a run to the cluster, which then trains it without this process."""
+    if plan.resume is not None:  # the cluster gets one checkpoint, so it could not fall back
+        plan = replace(plan, resume=await asyncio.to_thread(plan.resume.verified))
     async with _connect(plan.task.recipe, join) as runs:
         await _submit(runs, plan, None)
     options = join_options(plan.task.recipe.cluster, join)

@@ -8,9 +8,10 @@ import pytest
 
 from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.runs.run_log import RunLog
-from paramserver.checkpoint.runs.saved import BEST_FILE, load_latest
+from paramserver.checkpoint.runs.saved import BEST_FILE, load_latest, open_log
 from paramserver.errors import BadCheckpoint, LockLost
-from tests.harness.checkpoints import DAMAGE, FIRST_SLICE, prepare, save, weights_of
+from paramserver.training import Resume
+from tests.harness.checkpoints import DAMAGE, FIRST_SLICE, checkpoints_of, prepare, save, weights_of
 from tests.unit.paramserver.checkpoint.test_log import MemoryDirectory
 
 
@@ -51,3 +52,28 @@ def test_copy_is_made_once_and_needs_all_files_but_the_best_model(
     assert copy is not None
     assert (copy.step, copy.manifest.opaque, copy.older) == (7, {}, [])
     assert (weights_of(copy) == 7).all()
+
+
+def test_superseded_checkpoints_neither_displace_nor_replace_the_resumed_one(
+    tmp_path: Path,
+) -> None:
+    first, _, last = (save(tmp_path, step) for step in (100, 200, 300))
+    (log := RunLog(open_log(tmp_path))).commit(*prepare(log, 150, attempt=2))
+    (other := tmp_path / "other").mkdir()
+    log.supersede_after(load_latest(save(other, 100)))
+    assert len(log.positions()) == 4, "that checkpoint is in another log"
+    log.supersede_after(load_latest(first))
+    log.checkpoints.collect(2)
+    assert load_latest(tmp_path).previous(BadCheckpoint("damaged")).directory == first
+    assert load_latest(last).step == 300
+    for step in (250, 350):
+        save(tmp_path, step, keep=2, attempt=3)
+    assert [one.step for one in checkpoints_of(tmp_path)] == [250, 350]
+
+
+def test_verification_falls_back_from_damaged_slices(tmp_path: Path) -> None:
+    first, *others = (save(tmp_path, step, opaque={BEST_FILE: b"best"}) for step in (1, 2, 3))
+    for path in (first / BEST_FILE, *(folder / FIRST_SLICE for folder in others)):
+        DAMAGE["flipped"](path)
+    checkpoint = Resume(load_latest(tmp_path), batch_size=7).verified().checkpoint
+    assert (checkpoint.directory, checkpoint.run["batch_size"]) == (first, 7)

@@ -61,7 +61,7 @@ def test_damaged_checkpoint_is_reported_and_skipped(
 ) -> None:
     good, bad = (save(tmp_path, step, opaque={MODEL_INFO_FILE: b"{}"}) for step in (10, 25))
     DAMAGE[how](path := manifest_path(bad) if name == "manifest" else bad / name)
-    with pytest.raises(BadCheckpoint, match=f"{path} is damaged"):
+    with pytest.raises(BadCheckpoint, match=f"{path} is damaged.* older checkpoint {good}$"):
         load_latest(bad)
     assert load_latest(tmp_path).step == 10
     (warning,) = caplog.messages
@@ -77,13 +77,13 @@ def test_damaged_checkpoint_is_reported_and_skipped(
 def test_fallback_from_a_damaged_slice_keeps_its_checkpoint_from_the_collector(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    _, second, third = (save(tmp_path, step) for step in (100, 200, 300))
+    first, second, third = (save(tmp_path, step) for step in (100, 200, 300))
     DAMAGE["flipped"](third / FIRST_SLICE)
     DAMAGE["emptied"](manifest_path(second))
     checkpoint = load_latest(tmp_path)
     with pytest.raises(BadCheckpoint) as caught:
         weights_of(checkpoint)
-    with pytest.raises(BadCheckpoint, match="no older checkpoint"):
+    with pytest.raises(BadCheckpoint, match=f"pass the older checkpoint {first}$"):
         load_latest(third).previous(caught.value)
     older = checkpoint.previous(caught.value)
     (warning,) = caplog.messages
