@@ -136,6 +136,8 @@ def _usage_text(error: BaseException) -> str:
         return f"unknown option {option} (to start a shard, use `paramserver start`)"
     if option == "--listen" and context.info_name == "predict":
         return "unknown option --listen (to serve predictions, use `paramserver serve`)"
+    if kind == "NoSuchOption" and option == "--join" and not hasattr(context.command, "commands"):
+        return "unknown option --join (this command does not connect to a cluster)"  # not --json
     if kind == "NoSuchOption":
         after = " (options go after the command)" if hasattr(context.command, "commands") else ""
         hint = _key_hint(context, option) or did_you_mean(option, known) or keys or after

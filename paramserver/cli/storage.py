@@ -21,6 +21,9 @@ from paramserver.errors import UserError
 Location = Annotated[
     str, typer.Argument(metavar="LOCATION", help="A folder, or a URL such as s3://BUCKET/PREFIX.")
 ]
+TableFolder = Annotated[
+    str, typer.Argument(metavar="TABLE_FOLDER", help="STORAGE/CLUSTER/tables/TABLE-ID.")
+]
 
 
 def init(location: Location, json_: Json = False) -> None:
@@ -40,11 +43,11 @@ def init(location: Location, json_: Json = False) -> None:
     print_result(document, [f"{storage.location} {state} storage {storage.identity}"], json_=json_)
 
 
-def rollback(location: Location, json_: Json = False) -> None:
+def rollback(location: TableFolder, json_: Json = False) -> None:
     """Let a table whose newest checkpoint is damaged go back to its newest intact checkpoint.
 
-    LOCATION is the table's folder, which the error about the damage names. The pushes since that
-    checkpoint are lost, but no file is deleted. Restart the cluster's shards afterwards.
+    TABLE_FOLDER is the path or URL that the error about the damage names, not the whole storage. The
+    pushes since that checkpoint are lost, but no file is deleted. Restart the shards afterwards.
 
     Examples:
         paramserver storage rollback /mnt/ps/local/tables/w-3-0a1b2c3d
@@ -53,6 +56,11 @@ def rollback(location: Location, json_: Json = False) -> None:
         log = CheckpointLog(open_directory(parse_location(location)))
     except ValueError as error:
         raise UserError(str(error)) from None
+    if not log.listing().checkpoints:
+        raise UserError(
+            f"{log.location} has no checkpoints: pass one table's folder, "
+            "STORAGE/CLUSTER/tables/TABLE-ID, which the error about the damage names"
+        )
     manifest, damage = roll_back(log)
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(manifest.time))
     outcome = f"table {manifest.table} goes back to its checkpoint of {taken}: restart the shards"

@@ -37,7 +37,10 @@ def tables(
     target = resolve_cluster(cluster, local)
 
     async def show(client: Operator) -> None:
-        documents = describe_tables(await client.cluster_map(), (await client.health()).rows)
+        health = await client.health()
+        documents = describe_tables(await client.cluster_map(), health.rows)
+        for problem in health.problems:
+            echo(f"problem: {problem['message']}")
         if not documents and not json_:
             echo("the cluster has no tables")
         print_result(documents, format_tables(documents), json_=json_)

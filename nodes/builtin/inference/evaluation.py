@@ -149,7 +149,8 @@ def _load_recipe_dataset(
         )
     except (ValidationError, TypeError):
         raise DataError(
-            f"{trained.path}: its recipe has no valid data section: pass DATA"
+            f"{trained.path}: its recipe has no valid data section: pass DATA (a model file has no "
+            "paths, so it finds its test set only inside its run's directory)"
         ) from None
     if root is not None:
         config = config.model_copy(update={"root": root})

@@ -137,7 +137,7 @@ def export(
         str, typer.Argument(metavar="RUN", help="A run or a checkpoint: a path or URL.")
     ],
     output: Annotated[
-        Path | None, typer.Option("--output", help="The file. Default: RUN/step-N.safetensors.")
+        Path | None, typer.Option("--output", help="A new file. Default: RUN/step-N.safetensors.")
     ] = None,
     json_: Json = False,
 ) -> None:
@@ -145,9 +145,10 @@ def export(
 
     The run may be in progress, or may have been killed. Neither a cluster nor the training data is
     needed. For a run in an object store, the file goes to the current directory by default.
+    Download a detached run first.
 
     Examples:
-        paramserver runs export runs/NAME --output latest.safetensors
+        paramserver runs export runs/NAME
     """
     from nodes.builtin import save_recipe_model
     from nodes.frameworks import save_script_model
@@ -160,6 +161,10 @@ def export(
     path = parse_path(output or home / f"step-{checkpoint.step}.safetensors")
     if isinstance(path, ObjectUrl) or path.is_dir() or not path.parent.is_dir():
         raise UserError(f"--output: {path} is not a file in an existing local directory")
+    if path.suffix != ".safetensors":
+        raise UserError(f"--output {path}: must end in .safetensors")
+    if output is not None and path.exists():
+        raise UserError(f"--output {path}: already exists: delete it, or choose another name")
     save = save_script_model if checkpoint.spec.runs_script else save_recipe_model
     run_loop(export_model(checkpoint, path, save))
     source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step}
@@ -179,6 +184,11 @@ def delete(
     Examples:
         paramserver runs delete NAME --join 127.0.0.1:7000
     """
+    if cluster.join is None and cluster.load().cluster.zookeeper.address is None:
+        raise UserError(
+            "this command deletes a run from a cluster's storage: pass --join or --zookeeper; to "
+            "delete a local run, remove its directory"
+        )
     name, _, target = resolve_run(run, cluster)
 
     async def request(runs: StoredRuns) -> None:

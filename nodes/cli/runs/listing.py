@@ -16,9 +16,9 @@ from pydantic import BaseModel, ConfigDict
 
 from nodes.builtin import JOURNAL_FILE
 from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows
-from nodes.run import AUTH_FILE, RECIPE_FILE
+from nodes.run import AUTH_FILE, RECIPE_FILE, parse_path
 from paramserver.base import echo, format_columns, open_file, pluralize
-from paramserver.checkpoint import CHECKPOINTS_DIR
+from paramserver.checkpoint import CHECKPOINTS_DIR, ObjectUrl
 from paramserver.cli import ClusterOptions, Json, print_result, resolve_cluster
 from paramserver.config import (
     MAX_DOCUMENT_BYTES,
@@ -29,7 +29,7 @@ from paramserver.config import (
     read_document,
 )
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.training import EVENTS_FILE, LOCK_FILE, RESULT_FILE, RUNS, is_locked
+from paramserver.training import EVENTS_FILE, LOCK_FILE, LOG_FILE, RESULT_FILE, RUNS, is_locked
 
 RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 """A directory that contains any of these is a run directory."""
@@ -78,6 +78,8 @@ def list_runs(
             echo(f"cluster {target.cluster.name} has no runs")
         print_result(rows, format_columns([_cluster_cells(row) for row in rows]), json_=json_)
         return
+    if isinstance(directory := parse_path(directory), ObjectUrl):
+        raise UserError(f"{directory}: only local directories and clusters can be listed")
     if directory != RUNS and not directory.is_dir():
         raise UserError(f"{directory}: no such directory")
     candidates = [directory, *directory.glob("*/")]
@@ -164,7 +166,9 @@ def _outcome(path: Path, running: bool) -> Outcome:
                 return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
         except (OSError, ValueError):
             return Outcome(status=f"{RESULT_FILE} is corrupt")
-    status = "running" if running else "interrupted"
+    # Only a detached run has the logs of drivers, and it may still be training on its cluster.
+    idle = "downloaded" if any(path.glob(LOG_FILE.format("[0-9]*"))) else "interrupted"
+    status = "running" if running else idle
     with contextlib.suppress(
         OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError
     ):

@@ -70,23 +70,32 @@ def test_run_without_a_model_is_evaluated_after_the_suggested_export(tmp_path: P
     folder = Path(str(train(recipe_of(cluster__timeout=30.0), tmp_path / "run").checkpoint))
     expected = (tmp_path / "run" / MODEL_FILE).read_bytes()
     (tmp_path / "run" / MODEL_FILE).unlink()
+    mine = tmp_path / "run/mine.safetensors"
     for source in ("run", str(folder)):
+        mine.unlink(missing_ok=True)
         for arguments in (("evaluate", source), ("predict", source, "rows.csv")):
             line = error_line(command(tmp_path, *arguments), 2)
             assert f"`paramserver runs export {source}`" in line
-        assert command(tmp_path, "runs", "export", source, "--output", "run/mine").returncode == 0
-        assert (tmp_path / "run/mine").read_bytes() == expected
-    assert command(tmp_path, "evaluate", "run/mine", "--device", "numpy").returncode == 0
-    for output in ("run", "missing/model", "s3://bucket/model"):
+        assert command(tmp_path, "runs", "export", source, "--output", str(mine)).returncode == 0
+        assert mine.read_bytes() == expected
+    assert command(tmp_path, "evaluate", str(mine), "--device", "numpy").returncode == 0
+    for output in (
+        "run",
+        "missing/a.safetensors",
+        "s3://bucket/a.safetensors",
+        "a.onnx",
+        str(mine),
+    ):
         done = command(tmp_path, "runs", "export", "run", "--output", output)
         assert "--output" in error_line(done, 2)
     # The folder of a writer that failed has the same position in the log as the one that committed.
     failed = shutil.copytree(folder, folder.with_name(f"{folder.name}0"))
     assert "no checkpoint" in error_line(command(tmp_path, "runs", "export", str(failed)), 2)
     (folder / "0000-0000.safetensors").write_bytes(b"")
-    done = command(tmp_path, "runs", "export", "run", "--output", "other")
+    done = command(tmp_path, "runs", "export", "run", "--output", "other.safetensors")
     assert "0000-0000.safetensors is damaged" in error_line(done, 2)
-    assert not (tmp_path / "other").exists()
+    assert "put back a copy" in done.stderr
+    assert not (tmp_path / "other.safetensors").exists()
 
 
 def test_solver_exports_its_best_point_instead_of_a_trial_point() -> None:

@@ -17,6 +17,7 @@ from paramserver.errors import UserError
 from paramserver.training.driver.directory import RUNS, RunDirectory
 from paramserver.training.result import Result
 from tests.harness.checkpoints import SPEC, save
+from tests.harness.command import error_line, run_in_process
 
 
 def write(folder: Path, age: int, result: str | None = None, events: str | None = None) -> None:
@@ -155,3 +156,24 @@ def test_a_run_is_given_by_name_or_directory(
 def test_invalid_assignment_is_refused(assignment: str, text: str) -> None:
     with pytest.raises(UserError, match=text):
         set_value([assignment], ClusterOptions())
+
+
+def test_copy_of_a_detached_run_is_not_called_interrupted(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    write(tmp_path, 0)
+    (tmp_path / "driver-1.log").touch()
+    assert listed(capsys, tmp_path)[0][1] == "downloaded"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ("list s3://bucket/runs", "s3://bucket/runs: only local directories"),
+        ("delete mine", "to delete a local run, remove its directory"),
+        ("export mine --join a:1", "does not connect to a cluster"),
+    ],
+)
+def test_run_in_the_wrong_place_is_explained(tmp_path: Path, arguments: str, text: str) -> None:
+    done = run_in_process("paramserver", "runs", *arguments.split(), cwd=tmp_path)
+    assert text in error_line(done, 2)

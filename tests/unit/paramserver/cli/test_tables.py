@@ -6,6 +6,7 @@ import contextlib
 import io
 import sys
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import pytest
 
@@ -56,3 +57,15 @@ def test_table_with_checkpoints_is_dropped_only_if_confirmed(
     with pytest.raises(UserError, match=refusal) if refusal else contextlib.nullcontext():
         tables(ClusterOptions(join="127.0.0.1:1"), ["drop", *names], yes=yes)
     assert dropped == ([] if refusal else names)
+
+
+def test_listing_names_the_problems(capsys: pytest.CaptureFixture[str]) -> None:
+    cluster = mock.AsyncMock()
+    cluster.health.return_value.problems = [{"message": "table t: not restored"}]
+    with (
+        mock.patch("paramserver.cli.operate.connect_operator") as connect,
+        mock.patch("paramserver.cli.tables.describe_tables", return_value={}),
+    ):
+        connect.return_value.__aenter__.return_value = cluster
+        tables(ClusterOptions(join="127.0.0.1:1"))
+    assert "problem: table t: not restored" in capsys.readouterr().err

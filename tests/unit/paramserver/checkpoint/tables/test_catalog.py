@@ -119,7 +119,7 @@ async def test_shards_never_mix_a_damaged_checkpoint_with_the_older_one(
         with pytest.raises(BadCheckpoint, match=r"0001-0000\.safetensors is damaged.* rollback"):
             await shard.load()
     roll_back(log)
-    with pytest.raises((Fenced, BadCheckpoint)):
+    with pytest.raises((Fenced, BadCheckpoint), match="rolled back.* restart"):
         await shard.load()
     assert shard.values == [2 if has_begun else None, None]
     await (restarted := RestoringShard(storage)).load()
@@ -135,7 +135,7 @@ def test_rollback_command(storage: LocalDirectory, tmp_path: Path) -> None:
     done = run_in_process(*command, log.location, "--json")
     damage = [f"{path} is damaged (no such file)"]
     assert json.loads(done.stdout) == {"table": "t", "time": 60, "damage": damage}
-    assert "no intact checkpoint" in error_line(run_in_process(*command, str(tmp_path)), 2)
+    assert "pass one table's folder" in error_line(run_in_process(*command, str(tmp_path)), 2)
 
 
 def test_rollback_names_the_checkpoint_that_a_restore_will_use(tmp_path: Path) -> None:
