@@ -126,7 +126,9 @@ class Oracle:
             if any(f"{key} is damaged" in message for key in one.files):
                 if self.is_intact(one):
                     self.report(f"the intact checkpoint {one.folder} was given up: {message}")
-                one.noticeable_since = min(one.noticeable_since, now)
+                marker = one.manifest.removesuffix("json") + "damaged"
+                if marker in self.files or marker not in self._harmed:  # see `on_damage`
+                    one.noticeable_since = min(one.noticeable_since, now)
 
     def on_delete(self, key: str, began: int) -> None:
         """Check a deletion by a call that ``began`` at that disk operation.

@@ -311,7 +311,8 @@ class _Table(_Subject):
     def emit(self, record: logging.LogRecord) -> None:
         super().emit(record)
         if "or restart the cluster" in self.messages[-1]:  # a manifest vanished during the restore
-            if all(one.manifest in self.disk.files or one.deleted for one in self.oracle.saved):
+            # A seal, which is empty, may have taken the place of a missing manifest.
+            if all(self.disk.files.get(one.manifest) or one.deleted for one in self.oracle.saved):
                 self.loop.violations.append(f"refused without damage: {self.messages[-1]}")
             self._restart_advised = True
             self._refused.set()
