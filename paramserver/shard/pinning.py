@@ -197,7 +197,7 @@ class PinWork(Work):
         return snapshot
 
     def release(self) -> None:
-        """Call `stop`, and unpin all versions that `take` has not handed over."""
+        """Call `stop`, and drop all versions that `take` has not handed over."""
         self.stop()
         while self._kept:
             for snapshot in self._kept.popitem()[1]:

@@ -245,7 +245,7 @@ class Slice(SliceState):
             return
         vars(self).update(vars(backup))
         self.rows, self.last_update = backup.rows or rows, None
-        if self.rows is not None and self.current is not None:
+        if self.rows is not None and backup.current is not None:
             self.rows.restore(self.n)
             # A step is retained with its rows or not at all.
             del self.previous[len(self.rows.log) :]

@@ -92,7 +92,7 @@ class ShardTable:
         self.blocked: dict[int, Slice] = {}
         self.buffers = ArrayPool()
         self.gradients = ArrayPool(math.inf)
-        """Allocates the summed gradients that are kept until the backups have replayed their steps."""
+        """Allocates the gradients and pushes that are kept until the backups have replayed them."""
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
         """The object that replicates the slices, or None if the shard runs without a replicator."""

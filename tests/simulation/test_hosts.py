@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import random
 import tempfile
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
@@ -14,11 +16,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from paramserver.base.arrays import Floats, aligned
 from paramserver.base.wording import suppress_echo
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
+from paramserver.shard import memory
 from paramserver.shard.messages import PushSums, StageSums
 from paramserver.shard.replication.messages import PullBackup, ReplicateSlices
+from paramserver.shard.slice import Slice
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
@@ -131,6 +136,38 @@ def weights_on_one_host(optimizer: Optimizer) -> bytes:
 def test_each_host_sends_as_much_as_in_ring_all_reduce(hosts: str) -> None:
     ring = 2 * TABLE_BYTES * (len(hosts) - 1) / len(hosts)
     assert bytes_per_step(hosts) == pytest.approx([ring] * len(hosts), rel=0.03)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "compression"), [("aaa", None), ("abc", None), ("ab", Compression(codec="int8"))]
+)
+def test_steady_steps_reuse_their_arrays_and_copy_no_optimizer_state(
+    hosts: str, compression: Compression | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Reference counting alone must return the arrays to their pools in time."""
+    begun, allocated, copied, writable_state = [0], list[int](), list[int](), Slice.writable_state
+
+    def allocate(size: int) -> Floats:
+        allocated.append(begun[-1])
+        return aligned(size)
+
+    def on_update(slice_: Slice) -> tuple[Floats, ...]:
+        before = slice_.state
+        if writable_state(slice_) is not before:
+            copied.append(slice_.step)
+        return slice_.state
+
+    monkeypatch.setattr(memory, "MIN_POOLED_SIZE", 1)
+    monkeypatch.setattr(memory, "aligned", allocate)
+    monkeypatch.setattr(Slice, "writable_state", on_update)
+    gc.disable()
+    try:
+        train(hosts, steps=16, compression=compression, on_request=lambda *a: begun.append(a[2]))
+    finally:
+        gc.enable()
+    # A pool still grows on the rare step that has more arrays in use than any before it.
+    assert sum(step > 4 for step in allocated) < 16 - 4, Counter(allocated)
+    assert not copied
 
 
 def test_compressed_pushes_cross_the_link_once_in_each_direction() -> None:

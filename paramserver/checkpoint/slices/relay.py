@@ -119,7 +119,7 @@ class FileRelay:
             raise NotReady(f"the transfer of table {message.table!r} was canceled: retry")
         del self._waiting[key]
         content = bytes(request.body)
-        # The pieces are the slice's pinned arrays, so the writer must wait until they are sent.
+        # The writer waits until the pieces are sent, which bounds the files that are in memory.
         return Response(Acknowledged(), waiting.pieces, lambda: waiting.moved.set_result(content))
 
 

@@ -93,7 +93,7 @@ def accept_sums(
     # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
     payloads: list[Floats] = []
     if encoded and len(slices) == 1 and table.replays_steps(slices[0]):
-        payloads = np.split(table.buffers.copy(np.frombuffer(encoded, np.float32)), len(spans))
+        payloads = np.split(table.gradients.copy(np.frombuffer(encoded, np.float32)), len(spans))
     start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
     for at, (slice_, indices, own) in enumerate(zip(slices, missing, groups, strict=True)):
         for i in indices:
@@ -322,9 +322,9 @@ class StepWork(Work):
             for slice_ in first_pass:
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
         adding = [slice_.sums for slice_ in (*still_open, *closing)]
-        buffers = iter(
-            [table.buffers.empty(size) for sums in adding for size in sums.buffer_sizes()]
-        )
+        if sizes := [size for sums in adding for size in sums.buffer_sizes()]:
+            table.buffers.capacity = 2 * len(table.slices)  # a sum, besides the next weights
+        buffers = iter([table.buffers.empty(size) for size in sizes])
         self._payloads = [kind(table, closing) for kind in kinds] if closing else []
         # All allocations succeeded, so nothing below can fail.
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]

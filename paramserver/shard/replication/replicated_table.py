@@ -15,7 +15,13 @@ from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
 from paramserver.shard.dense.staging import Staging
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.messages import SliceRef
-from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, SliceBatch, StageRows
+from paramserver.shard.replication.messages import (
+    SNAPSHOT_ROWS,
+    STEP_LANES,
+    RowPiece,
+    SliceBatch,
+    StageRows,
+)
 from paramserver.shard.replication.replay import Replay, gather_pushes, payload_size
 from paramserver.shard.replication.rows import IncomingRows
 from paramserver.shard.replication.slice_replica import Change, SliceReplica
@@ -24,8 +30,11 @@ from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice, 
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
 
-SPARE_ARRAYS = 6
-"""The unused arrays that a table's backups keep: the weights and the Adam state of two slices."""
+SPARE_ARRAYS, SPARE_SIZE = 3 * STEP_LANES, 1 << 23
+"""A table's backups keep this many unused arrays, or this many elements if that is more.
+
+Each message in flight needs new weights and Adam state for one large slice, or for several small ones.
+"""
 
 
 class ReplicatedTable:
@@ -64,7 +73,7 @@ class ReplicatedTable:
         self._table: Callable[[], ShardTable | None] = lambda: None
         self._on_change, self._on_expiry = on_change, on_expiry
         self._clock = clock
-        self._copies = ArrayPool(SPARE_ARRAYS)
+        self._copies = ArrayPool(max(SPARE_ARRAYS, SPARE_SIZE // max(self._bounds[1], 1)))
         self.layout = ShardTable(name, entry.spec, entry.attempt)
         """Describes the table to replays. It holds no slices."""
         self.remote: set[PeerId] = set()

@@ -108,7 +108,7 @@ def _copy_encoded(
         if (round_ := rounds.get(index)) is not None and len(round_.encoded) == len(round_.pushes):
             count = len(round_.pushes) + 1
             if count <= MAX_ENCODED_PUSHES and count * payload.size < round_.total.size:
-                copies[index] = table.buffers.copy(payload)
+                copies[index] = table.gradients.copy(payload)
     return copies
 
 

@@ -236,16 +236,17 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         result = _outcome(func, args) if early and executor not in process.blocked else None
         unblocked: asyncio.Future[None] | None = None
 
-        def finish(result: tuple[T | None, Exception | None] | None) -> None:
+        # It is passed to itself, because a recursive closure is a cycle that would keep the arguments.
+        def finish(again: Any, result: tuple[T | None, Exception | None] | None) -> None:
             nonlocal unblocked
             if unblocked is None and result is None and executor in process.blocked:
-                process.blocked[executor].add_done_callback(lambda _: finish(None))
+                process.blocked[executor].add_done_callback(lambda _: again(again, None))
                 return
             outcome = result or _outcome(func, args)
             if isinstance(outcome[1], WouldBlock):  # a thread goes on even if its call is cancelled
                 if unblocked is None and executor is not None:
                     unblocked = process.blocked[executor] = self.create_future()
-                outcome[1].future.add_done_callback(lambda _: finish(None))
+                outcome[1].future.add_done_callback(lambda _: again(again, None))
                 return
             if unblocked is not None:
                 process.blocked.pop(executor).set_result(None)
@@ -256,7 +257,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             else:
                 future.set_result(outcome[0])  # type: ignore[arg-type]
 
-        self.call_at(start + duration, finish, result)
+        self.call_at(start + duration, finish, finish, result)
         return future
 
     # Processes

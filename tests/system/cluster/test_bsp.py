@@ -176,7 +176,7 @@ async def test_transient_shard_oom_keeps_weights_bit_identical(
 
     def fail_once_per_caller(size: int) -> Floats:
         # Not every nth call: buffers are pooled, so the number of allocations depends on timing.
-        callers = tuple(frame.name for frame in traceback.extract_stack(limit=6))
+        callers = tuple(frame.name for frame in traceback.extract_stack(limit=8))
         if callers not in failed:
             failed.add(callers)
             raise MemoryError

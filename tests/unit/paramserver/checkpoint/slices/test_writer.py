@@ -13,7 +13,13 @@ import pytest
 
 from paramserver.base.waiting import Notifier, cancel_and_wait
 from paramserver.checkpoint.calls import StorageCalls
-from paramserver.checkpoint.messages import EndCheckpoint, PinSlices, StoragePath, WriteSlices
+from paramserver.checkpoint.messages import (
+    EndCheckpoint,
+    PinSlices,
+    RelayFile,
+    StoragePath,
+    WriteSlices,
+)
 from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay
 from paramserver.checkpoint.slices.writer import SliceWriter
 from paramserver.checkpoint.storage.identity import init_storage
@@ -39,9 +45,13 @@ class Primary(FakeShard):
         async def submit(work: Any) -> None:
             self.run(work)
 
+        async def run(call: Any, *arguments: object) -> Any:
+            return call(*arguments)
+
+        calls = Mock(run=run, run_log=lambda _: None)
         applier = Mock(submit=submit, published=Notifier())
         view = Mock(map=Mock(tables={"t": Mock(storage=None)}))
-        self.writer = SliceWriter(self.store, applier, view, Mock(), FileRelay(TIMEOUT), TIMEOUT)
+        self.writer = SliceWriter(self.store, applier, view, calls, FileRelay(TIMEOUT), TIMEOUT)
 
     async def ask(self, message: object) -> Any:
         request = Request(Mock(), message, None, 1, attempt=1)
@@ -80,6 +90,22 @@ async def test_slices_stay_pinned_until_their_driver_ends_or_falls_silent() -> N
         assert primary.pins == [0, 0, 0]
         with pytest.raises(NotReady, match="was canceled"):
             await primary.ask(WriteSlices("t", "checkpoint", "folder", 0))
+
+
+@in_virtual_time
+async def test_each_slice_is_released_as_soon_as_it_is_written() -> None:
+    async with running() as primary:
+        await primary.ask(PinSlices("t", "checkpoint", REFS))
+        for written in range(1, 4):
+            status = await primary.ask(WriteSlices("t", "checkpoint", "folder", 0))
+            message = RelayFile("t", "checkpoint", status.pending[0])
+            reply = primary.writer.relay._move(Request(Mock(), message, None, 1, attempt=1))
+            assert reply.on_sent is not None
+            assert sum(primary.pins) == 4 - written
+            reply.on_sent()
+            del reply
+            await elapse(TIMEOUT / 10)
+            assert sum(primary.pins) == 3 - written
 
 
 def test_request_cannot_name_a_folder_outside_the_storage(tmp_path: Path) -> None:
