@@ -263,6 +263,7 @@ class Router:
             return None
         finally:
             unsubscribe()
+            scope = asyncio.timeout(None)  # the used one refers to the task: a cycle, if that fails
 
     async def send_to_all(
         self,
