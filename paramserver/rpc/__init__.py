@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from paramserver.rpc.tcp.network import TcpNetwork
     from paramserver.rpc.tcp.server import Server
     from paramserver.rpc.tcp.sockets import is_local
-    from paramserver.rpc.transfer_times import Transfers, TransferTimes
+    from paramserver.rpc.transfer_times import TransferAverages, TransferTimes
     from paramserver.rpc.wire.codec import pack, unpack
     from paramserver.rpc.wire.frames import Limits
     from paramserver.rpc.wire.handshake import MAX_NAME, Identity

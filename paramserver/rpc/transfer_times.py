@@ -19,7 +19,7 @@ MIN_WEIGHT = 0.1
 Amount = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
-class Transfers(NamedTuple):
+class TransferAverages(NamedTuple):
     """The averages of one process's recent transfers of one message type to one host.
 
     Attributes:
@@ -48,7 +48,7 @@ class TransferTimes:
         count, total_seconds, total_size = self._sums.get(key, (0.0, 0.0, 0.0))
         self._sums[key] = count + 1, total_seconds + max(seconds, 0.0), total_size + size
 
-    def averages(self, now: float) -> tuple[Transfers, ...]:
+    def averages(self, now: float) -> tuple[TransferAverages, ...]:
         """Decay the sums up to ``now``, in monotonic seconds, and return the current averages.
 
         Call this regularly, because the sums decay only here.
@@ -60,6 +60,6 @@ class TransferTimes:
             if decay * count >= MIN_WEIGHT
         }
         return tuple(
-            Transfers(host, count / MEMORY, seconds / count, size / count)
+            TransferAverages(host, count / MEMORY, seconds / count, size / count)
             for (host, _), (count, seconds, size) in self._sums.items()
         )

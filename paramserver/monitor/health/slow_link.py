@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from paramserver.rpc import Transfers
+from paramserver.rpc import TransferAverages
 
 SLOW_FACTOR = 3.0
 """A slow transfer takes more than this multiple of the fastest pair's time."""
@@ -27,7 +27,7 @@ MIN_FREQUENCY = 0.1
 
 
 def find_slow_host(
-    reports: Iterable[tuple[str, Transfers]], shard_hosts: Collection[str]
+    reports: Iterable[tuple[str, TransferAverages]], shard_hosts: Collection[str]
 ) -> str | None:
     """Return the only one of ``shard_hosts`` that is behind a slow and busy link, or None.
 
@@ -54,7 +54,7 @@ def find_slow_host(
     return suspects[0] if holds_back else None
 
 
-def _is_slow(transfers: Transfers, fastest: Transfers) -> bool:
+def _is_slow(transfers: TransferAverages, fastest: TransferAverages) -> bool:
     """Return True if the transfers are slow both per request and per byte.
 
     On equal links, larger transfers take longer per request, and smaller ones take longer per byte.

@@ -48,7 +48,7 @@ class Links:
         def answer(request: Any) -> Any:
             return member.handlers[type(request.message)](request)
 
-        how.pop("replication")  # it only selects a connection
+        how.pop("replication", None)  # it only selects a connection
         return await LoopbackChannel(ME, answer, ReceiveBudget()).request(message, body, **how)
 
 
