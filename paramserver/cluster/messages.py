@@ -8,7 +8,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from paramserver.config import FOLDER_PATTERN
-from paramserver.rpc import Count, RequestMessage, Seconds, Transfers, message
+from paramserver.rpc import Count, RequestMessage, Seconds, TransferAverages, message
 
 Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
 """One component of a path in the storage."""
@@ -163,7 +163,7 @@ class PeerHealth(NamedTuple):
     checkpoints: dict[str, RunCheckpoint]
     accepts_few_shards: bool = False
     rows: ShardRows | None = None
-    transfers: tuple[Transfers, ...] = ()
+    transfers: tuple[TransferAverages, ...] = ()
 
 
 @message(151)
