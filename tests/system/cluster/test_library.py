@@ -154,7 +154,7 @@ def test_failed_create_is_rolled_back(client: SyncClient, monkeypatch: pytest.Mo
         raise Rejected("this peer has no memory")
 
     with monkeypatch.context() as patch:
-        patch.setattr("paramserver.shard.loading.allocate", full)
+        patch.setattr("paramserver.shard.memory.allocate", full)
         with pytest.raises(Rejected, match="no memory"):
             client.create_table("t", MODEL)
     assert client.tables() == {}
