@@ -45,6 +45,7 @@ class InvariantChecker:
         self._cluster = cluster
         self._spec = spec
         self._versions: dict[tuple[int, int], tuple[int, int]] = {}
+        self._versions_at: dict[int, dict[tuple[int, int], tuple[int, int]]] = {}  # by id of a pull
         self._violations = cluster.fabric.loop.violations
         self._next_repair_check = 0.0 if expects_repair else math.inf
         self._repair_deadline = math.inf
@@ -59,6 +60,8 @@ class InvariantChecker:
         if isinstance(request, PushSums) and request.table == self._spec.table_name:
             self._pushed_step = max(self._pushed_step, request.step)
             self._check_early_reply(request)
+        elif isinstance(request, Pull) and request.step is None:
+            self._versions_at[id(request)] = dict(self._versions)
         elif isinstance(request, ReplicateSlices) and any(
             batch.prev_index is None for batch in request.batches
         ):
@@ -123,11 +126,14 @@ class InvariantChecker:
         """Check the slice versions in a pull reply.
 
         In BSP, a slice has one update per step and has reached the requested step. Otherwise its
-        update count never decreases, except on a deposed primary, which may serve stale data.
+        update count is no lower than in any reply from before the request arrived, except on a deposed
+        primary, which may serve stale data. Replies to concurrent pulls may overtake each other,
+        because a compressed reply takes time to encode.
         """
         peer = self._cluster.member(process.name).peer
         assert peer is not None
         attempt = peer.store.table(request.table).attempt
+        earlier = self._versions_at.pop(id(request), self._versions)
         for (index, _), (chain_version, n, step) in zip(
             request.slices, reply.versions, strict=True
         ):
@@ -137,11 +143,11 @@ class InvariantChecker:
                         f"slice {index} for step {request.step} is at step {step}, update {n}"
                     )
                 continue
-            latest, before = self._versions.get((attempt, index), (chain_version, 0))
-            if chain_version >= latest:
-                if n < before:
-                    self._violations.append(f"slice {index} went back from update {before} to {n}")
-                self._versions[attempt, index] = chain_version, n
+            latest, before = earlier.get((attempt, index), (chain_version, 0))
+            if chain_version >= latest and n < before:
+                self._violations.append(f"slice {index} went back from update {before} to {n}")
+            newest = self._versions.get((attempt, index), (chain_version, n))
+            self._versions[attempt, index] = max(newest, (chain_version, n))
 
     def _check_recomputable(self, process: Process, request: PushSums) -> None:
         """Check that a slice is at most one step ahead of its backups, and retains enough weights.
