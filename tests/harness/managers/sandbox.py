@@ -94,11 +94,14 @@ def open_sandbox() -> Iterator[Sandbox]:
     """Yield a new sandbox, and kill everything in it afterwards. Skips the test if not permitted."""
     user = ["--map-root-user"] if os.geteuid() else []
     # Slurm resolves no name without a second address. The shell stays, to reap orphans.
-    script = "ip link set lo up && ip addr add 127.0.0.2/8 dev lo && echo ready && cat; true"
+    script = "ip link set lo up && ip addr add 127.0.0.2/8 dev lo && cat; true"
     unshare = ["unshare", *user, "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     command = ["env", *unshare, "sh", "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
+        assert holder.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # `cat` repeats this, so it exists from then on
+            os.write(holder.stdin.fileno(), b"ready\n")
         if not holder.stdout.readline():
             pytest.skip("NO NETWORK OF ONE'S OWN: that needs unshare, ip and the right to use them")
         (init,) = psutil.Process(holder.pid).children()
