@@ -163,9 +163,14 @@ class SimulatedRun:
     async def run_to_the_end(self, stop_after: int | None) -> RunOutcome:
         """Like `run`, but resume the run if a peer stops it, or the user after ``stop_after`` steps."""
         self._stop_after = stop_after
-        outcome = await self.run()
+        try:
+            if (outcome := await self.run()).state["status"] != "stopped":
+                return outcome
+        except NoModel:  # which is right only for a run that was stopped before its first step
+            if self.state is None or (self.state["status"], self.state["steps"]) != ("stopped", 0):
+                raise
         self._stop_after = None
-        return await self.run() if outcome.state["status"] == "stopped" else outcome
+        return await self.run()
 
     async def run(self) -> RunOutcome:
         """Drive the run to its end, resuming from a checkpoint if it has one."""
