@@ -6,8 +6,8 @@ it. There is nothing to release, so a mistake can cost a copy, but cannot corrup
 
 - Weights, gradients and solver vectors are written once. Their memory returns to its `ArrayPool` when
   the last reference is gone.
-- Optimizer state is updated in place. Its readers get views from `lend`, and the next update moves to a
-  copy if such a view still exists.
+- Optimizer state is updated in place. Its readers get views from `tracked_view`, and the next update
+  moves to a copy if such a view still exists.
 
 For example, a shard answers a pull with 16 MiB of weights, of which the socket takes 4 MiB at once. Two
 updates then replace these weights. Neither can get their memory from the pool, because the transport
@@ -57,7 +57,7 @@ def allocate_resident(size: int) -> Floats:
     return array
 
 
-class Loan:
+class ArrayBase:
     """The ``base`` of an array and of all its views, which NumPy keeps alive for as long as they exist.
 
     When it is collected, its ``memory`` goes back to the list ``free``, unless that list already has
@@ -75,10 +75,10 @@ class Loan:
             self._free.append(self._memory)
 
 
-def lend(array: Floats, loans: WeakSet[Loan]) -> Floats:
-    """Return a view of ``array``. ``loans`` is not empty as long as it or any view of it exists."""
-    loans.add(loan := Loan(array, [], 0))
-    return np.asarray(loan)
+def tracked_view(array: Floats, views: WeakSet[ArrayBase]) -> Floats:
+    """Return a view of ``array``. ``views`` is not empty as long as it or any view of it exists."""
+    views.add(base := ArrayBase(array, [], 0))
+    return np.asarray(base)
 
 
 class ArrayPool:
@@ -105,7 +105,7 @@ class ArrayPool:
         memory = spare.pop() if spare else allocate(size)
         if size < MIN_POOLED_SIZE:
             return memory
-        return np.asarray(Loan(memory, self._free.setdefault(size, []), self.capacity))
+        return np.asarray(ArrayBase(memory, self._free.setdefault(size, []), self.capacity))
 
     def copy(self, values: Floats) -> Floats:
         """Return an aligned copy of an array, or raise `OutOfMemory`."""

@@ -51,7 +51,7 @@ class SliceSnapshot:
 
 def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     """Return a slice's newest state without copying it. No update of the slice may be running."""
-    weights, state = slice_.weights, slice_.lend_state()
+    weights, state = slice_.weights, slice_.share_state()
     rows = slice_.rows.pin() if slice_.rows is not None else None
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
     # With a solver, a step ends when its gradient is stored, and the weights change only afterwards.

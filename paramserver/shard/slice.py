@@ -11,7 +11,7 @@ from weakref import WeakSet
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
-from paramserver.shard.memory import ArrayPool, Loan, allocate, lend
+from paramserver.shard.memory import ArrayBase, ArrayPool, allocate, tracked_view
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.vectors.store import Vectors
@@ -37,7 +37,7 @@ DEMOTED = -1
 
 No request has this version, so the slice is not served.
 """
-_FOREVER = Loan(allocate(0), [], 0)
+_FOREVER = ArrayBase(allocate(0), [], 0)
 
 
 class Weights(NamedTuple):
@@ -103,7 +103,7 @@ class SliceState:
         step: The current BSP step.
         current: The newest weights; None before initialization.
         previous: The weights of the previous BSP steps, newest first.
-        state: The optimizer state arrays. Only an update may use them directly; see `lend_state`.
+        state: The optimizer state arrays. Only an update may use them directly; see `share_state`.
         squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
             newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
@@ -121,7 +121,7 @@ class SliceState:
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
         self.last_update: LastUpdate | None = None
-        self._state_loans = WeakSet[Loan]()
+        self._state_views = WeakSet[ArrayBase]()
 
     @property
     def weights(self) -> Weights:
@@ -140,15 +140,15 @@ class SliceState:
 
     def replace_state(self, state: tuple[Floats, ...]) -> None:
         """Install optimizer state that is in new arrays."""
-        self.state, self._state_loans = state, WeakSet()
+        self.state, self._state_views = state, WeakSet()
 
     def disown_state(self) -> None:
         """Make an update copy the optimizer state, because it is in another process's memory."""
-        self._state_loans.add(_FOREVER)
+        self._state_views.add(_FOREVER)
 
-    def lend_state(self) -> list[Floats]:
+    def share_state(self) -> list[Floats]:
         """Return views of the optimizer state that no update changes. No update may be running."""
-        return [lend(array, self._state_loans) for array in self.state]
+        return [tracked_view(array, self._state_views) for array in self.state]
 
 
 class Slice(SliceState):
@@ -304,11 +304,11 @@ class Slice(SliceState):
         return version
 
     def writable_state(self) -> tuple[Floats, ...]:
-        """Return the optimizer state for an in-place update, copying it first if it is lent.
+        """Return the optimizer state for an in-place update, copying it first if it is shared.
 
         Raises:
             OutOfMemory: The copy could not be allocated.
         """
-        if self._state_loans:
+        if self._state_views:
             self.replace_state(tuple(map(self._buffers.copy, self.state)))
         return self.state

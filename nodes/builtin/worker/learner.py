@@ -280,7 +280,7 @@ class Learner:
     ) -> None:
         """Compute a gradient segment by segment, while weights arrive and finished ranges are sent.
 
-        The launches and their order are those of `_enqueue_gradient`, so the result has the same bits.
+        The launches and their order are those of `_enqueue_gradient`, so the result is bit-identical.
         During the forward pass, the device computes one segment while the host waits for the next one's
         weights. During the backward pass, the host waits for the device after each segment.
         """

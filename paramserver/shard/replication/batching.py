@@ -196,7 +196,7 @@ def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -
     body, entries = [], []
     if (weights := source.current if _needs_weights(batch) else None) is not None:
         previous = source.previous[: _previous_needed(batch)]
-        body = [weights.array, *source.lend_state(), *(version.array for version in previous)]
+        body = [weights.array, *source.share_state(), *(version.array for version in previous)]
     if batch.prev_index is None:
         entries = local.dedup.entries(0) if dedup is None else dedup.entries(local.index)
     vectors, ranges = _vector_delta(source.vectors, batch)

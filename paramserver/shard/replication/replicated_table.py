@@ -256,7 +256,7 @@ class ReplicatedTable:
                 continue
             source = gather_pushes(self.layout, batch, arrays[0], staging)
             if local.backup.current is not None and source is not None:
-                old = [local.backup.current.array, *local.backup.lend_state()]
+                old = [local.backup.current.array, *local.backup.share_state()]
                 new = [self._copies.empty(array.size) for array in old]
                 replays.append(Replay(self.layout, batch.slice, batch.n - 1, source, old, new))
         return replays

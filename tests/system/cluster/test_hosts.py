@@ -1,4 +1,4 @@
-"""BSP between hosts replays steps and overlaps transfers, and still computes the same bits."""
+"""BSP between hosts replays steps and overlaps transfers, and is still bit-identical."""
 
 from __future__ import annotations
 

@@ -31,13 +31,13 @@ def test_optimizer_state_is_copied_only_while_a_view_of_it_is_lent() -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0))
     shard.finish(shard.push(A, 0, 1.0, 0))
     (slice_, *_) = shard.slices
-    view = slice_.lend_state()[0][1:].data
+    view = slice_.share_state()[0][1:].data
     before = np.array(view)
     shard.finish(shard.push(A, 1, 1.0, 1))
     (own,) = slice_.state
     assert (before == view).all()
     assert (own[1:] != before).all()
-    slice_.lend_state()
+    slice_.share_state()
     shard.finish(shard.push(A, 2, 1.0, 2))
     assert slice_.state[0] is own
 

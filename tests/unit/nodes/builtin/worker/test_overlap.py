@@ -74,7 +74,7 @@ class Network:
         self.unfinished.append(int(np.isnan(self.out).sum()))
 
     def check(self, gradient: Gradient, source: Floats) -> None:
-        """Assert that a call with transfers sends the same bits as a call without them computes."""
+        """Assert that what a call with transfers sends is bit-identical to the result without them."""
         result = gradient(self.weights, self.out, self.begin(source))
         reused, expected = np.empty((2, len(source)), np.float32)
         assert gradient(None, reused, MicrobatchInfo()) == result

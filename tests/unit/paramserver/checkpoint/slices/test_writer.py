@@ -60,7 +60,7 @@ class Primary(FakeShard):
     @property
     def pins(self) -> list[int]:
         """The number of snapshots that refer to each slice's momentum."""
-        return [len(slice_._state_loans) for slice_ in self.slices]
+        return [len(slice_._state_views) for slice_ in self.slices]
 
 
 @contextlib.asynccontextmanager
