@@ -16,6 +16,7 @@
     │   ├── Evicted
     │   │   └── Banned
     │   └── SlicesLost
+    ├── RunEnded                                a script's worker has no more work
     ├── ProtocolError                           the remote side violated the protocol
     │   ├── BadFrame
     │   ├── TooLarge
@@ -153,6 +154,14 @@ class Banned(Evicted):
 
 class SlicesLost(TryAgain):
     """The last in-sync replica of some slices has died."""
+
+
+class RunEnded(ParamserverError):
+    """A script's worker has no more work.
+
+    ``detail["status"]`` is "done", "stopped" or "failed" if the run has ended, or "left" if the worker
+    has left it.
+    """
 
 
 class ProtocolError(ParamserverError):

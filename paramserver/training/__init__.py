@@ -7,6 +7,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `task` defines the protocols that a kind of model implements. Start reading there.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, computes and pushes, in each consistency model.
+- `replica` is the worker of a script, which has its own weights and only adds gradients.
 - `blobs` delivers the training data from the driver to the workers.
 - `detached` keeps a run going after the process that submitted it has exited.
 - `context` lists the parts of a peer that a driver or a worker may use.
@@ -56,6 +57,10 @@ if TYPE_CHECKING:
         Sink,
         with_validation,
     )
+    from paramserver.training.replica.collective import Collective
+    from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
+    from paramserver.training.replica.replica import Replica
+    from paramserver.training.replica.role import ReplicaRole
     from paramserver.training.result import RESULT_FILE, Result
     from paramserver.training.task import (
         FULL_BATCH,
