@@ -1,0 +1,167 @@
+"""What a framework provides so that its values can be saved, and the global random generators."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import xxhash
+
+Bytes = npt.NDArray[np.uint8]
+
+
+class Layout(NamedTuple):
+    """Everything about a tensor except its elements.
+
+    Attributes:
+        dtype: The type's name, as NumPy, PyTorch and JAX spell it: "float32", "bfloat16".
+        shape: The shape.
+        device: The kind of device, such as "cuda". It is "numpy" for a NumPy array.
+        size: The size in bytes.
+    """
+
+    dtype: str
+    shape: Sequence[int]
+    device: str
+    size: int
+
+
+class Framework:
+    """Converts a framework's tensors, objects and generators. This base class knows only NumPy.
+
+    A subclass handles its own values, and passes all others to ``super()``.
+    """
+
+    def is_tensor(self, value: object) -> bool:
+        """Return True for a dense tensor or a NumPy array of plain elements."""
+        return isinstance(value, np.ndarray) and not (value.dtype.hasobject or value.dtype.names)
+
+    def layout(self, tensor: Any) -> Layout:
+        """Describe a tensor without reading it."""
+        dtype = tensor.dtype
+        name = dtype.str if dtype.kind in "SU" or not dtype.isnative else dtype.name
+        return Layout(name, list(tensor.shape), "numpy", tensor.nbytes)
+
+    def address(self, tensor: Any) -> Hashable:
+        """Return a key that is equal for two live tensors only if they are the same view of memory."""
+        return tensor.ctypes.data or id(tensor), tensor.dtype, tensor.shape, tensor.strides
+
+    def to_numpy(self, tensor: Any) -> npt.NDArray[Any]:
+        """Return a tensor's values on the host, if possible without a copy.
+
+        A type that NumPy lacks, such as bfloat16, is widened.
+        """
+        return np.asarray(tensor)
+
+    def to_bytes(self, tensor: Any) -> Bytes:
+        """Return a tensor's exact bytes in row-major order, if possible without a copy."""
+        return np.ascontiguousarray(tensor).reshape(-1).view(np.uint8)
+
+    def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
+        """Return a tensor with a copy of ``data``, which must be writable.
+
+        ``into`` is None, or a tensor of that type and shape. It is overwritten and returned, unless it
+        is immutable.
+        """
+        values = np.frombuffer(data, layout.dtype).reshape(layout.shape)
+        if into is None or not into.flags.writeable:
+            return values.copy()
+        into[...] = values
+        return into
+
+    def capture(self, value: Any) -> tuple[str, Any] | None:
+        """Return the kind of an object and its state as a tree, or None if the object is unknown.
+
+        The tree refers to the object's own tensors, so that they can be loaded in place. The kind of a
+        model is "module", and its tree has the tensors of the model file under the key "state".
+        """
+        if isinstance(value, np.random.Generator):
+            return "numpy.Generator", value.bit_generator.state
+        if isinstance(value, np.random.RandomState):
+            return "numpy.RandomState", value.get_state(legacy=False)
+        if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+            return "Random", value.getstate()
+        if hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict"):
+            return "object", value.state_dict()
+        return None
+
+    def restore(self, kind: str, tree: Any, into: Any) -> Any:
+        """Return an object with the state that `capture` returned.
+
+        ``into`` is an object of the same class, which is changed and returned, or None. In that case
+        the result is a new object, or None if the state does not suffice to create one.
+        """
+        if kind == "numpy.Generator":
+            known = {name: getattr(np.random, name) for name in _BIT_GENERATORS}
+            into = into or np.random.Generator(known[tree["bit_generator"]]())
+            into.bit_generator.state = tree
+        elif kind == "numpy.RandomState":
+            (into := into or np.random.RandomState()).set_state(tree)
+        elif kind == "Random":
+            (into := into or random.Random()).setstate(tree)
+        elif into is not None:
+            into.load_state_dict(tree)
+        return into
+
+    def frozen(self, value: Any) -> Mapping[str, Any]:
+        """Return the parameters of a model that are not trained, by their keys in its "state"."""
+        return {}
+
+    def get_generators(self) -> dict[str, bytes]:
+        """Return the state of the framework's global generator for each kind of device in use."""
+        return {}
+
+    def set_generators(self, states: Mapping[str, bytes]) -> None:
+        """Restore what `get_generators` returned, except for devices that this process lacks."""
+
+    def seed_generators(self, seed: int) -> None:
+        """Seed the framework's global generators."""
+
+
+_BIT_GENERATORS = ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64")
+NUMPY = Framework()
+
+
+class Generators:
+    """The global random generators of Python, NumPy and a framework."""
+
+    def __init__(self, framework: Framework) -> None:
+        self._framework = framework
+
+    def get(self) -> Any:
+        """Return their state as a tree."""
+        numpy = np.random.get_state(legacy=False)
+        return random.getstate(), numpy, self._framework.get_generators()
+
+    def set(self, tree: Any) -> None:
+        """Restore the state that `get` returned."""
+        random.setstate(tree[0])
+        np.random.set_state(tree[1])
+        self._framework.set_generators(tree[2])
+
+    def seed(self, seed: int) -> None:
+        """Seed all of them with a number of at most 63 bits."""
+        random.seed(seed)
+        np.random.seed(seed % (1 << 32))
+        self._framework.seed_generators(seed)
+
+    @contextlib.contextmanager
+    def seeded(self, seed: int) -> Iterator[None]:
+        """Seed them for the body of a ``with`` statement, and restore their state afterward."""
+        before = self.get()
+        self.seed(seed)
+        try:
+            yield
+        finally:
+            self.set(before)
+
+    def checksum(self) -> int:
+        """Return a 63-bit hash of their state. It omits accelerators, which not every worker has."""
+        python, numpy, own = self.get()
+        parts = [np.asarray(value).tobytes() for value in numpy["state"].values()]
+        parts += [b"%d" % hash(python[1]), own.get("cpu", b"")]
+        return xxhash.xxh3_64_intdigest(b"".join(parts)) >> 1

@@ -1,0 +1,342 @@
+"""Converts trees of Python values to plain data and back, without pickle.
+
+A *tree* consists of scalars, tensors, containers, records such as dataclasses, and the objects that
+`Framework.capture` knows. Packing turns it into a *node*, which MessagePack can store: a scalar, or a
+list ``[kind, identity, detail, children]``. Equal identities mark values that were one object.
+
+Unpacking imports nothing and calls no constructor that the data names, except those of enumerations.
+It can fill an existing tree in place, so that other references to its parts stay valid.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import copy
+import dataclasses
+import enum
+import functools
+import sys
+import sysconfig
+import types
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from pathlib import Path, PosixPath
+from typing import Any
+
+import msgpack
+import numpy as np
+
+from nodes.frameworks.state.framework import Bytes, Framework, Layout
+from paramserver.errors import UserError
+
+_SEQUENCES = (list, tuple, set, frozenset, collections.deque, bytearray)
+_MAPPINGS = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
+_NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
+_VALUES: dict[type, Callable[[Any], Sequence[Any]]] = {
+    int: lambda value: (hex(value), 16),
+    complex: lambda value: (value.real, value.imag),
+    range: lambda value: (value.start, value.stop, value.step),
+    slice: lambda value: (value.start, value.stop, value.step),
+    PosixPath: lambda value: (str(value),),
+}
+"""The constructor's arguments for each immutable type that MessagePack lacks."""
+_KNOWN = {
+    cls.__name__: cls for cls in (*_SEQUENCES, *_MAPPINGS, *_NAMESPACES, *_VALUES, float, str)
+}
+_ROOT = Path(__file__).parents[3]
+_LIBRARIES = (sysconfig.get_path("stdlib"), f"{_ROOT}/nodes/", f"{_ROOT}/paramserver/", "<frozen")
+
+
+@functools.cache
+def is_user_file(path: str) -> bool:
+    """Return True unless a source file belongs to Python, to an installed package or to paramserver."""
+    return not (
+        path.startswith(_LIBRARIES) or "/site-packages/" in path or "/dist-packages/" in path
+    )
+
+
+def _is_users(definition: Any) -> bool:
+    name = getattr(definition, "__module__", None) or ""
+    path = getattr(sys.modules.get(name), "__file__", None)
+    return name == "__main__" or (path is not None and is_user_file(path))
+
+
+def _is_record(cls: type) -> bool:
+    """Return True for a class whose instances are fully described by their attributes."""
+    simple = all(_is_users(base) and "__slots__" not in vars(base) for base in cls.__mro__[:-1])
+    return cls in _NAMESPACES or dataclasses.is_dataclass(cls) or (simple and cls is not object)
+
+
+def _name(definition: Any) -> str:
+    name = getattr(definition, "__qualname__", "")
+    return (
+        name
+        if _KNOWN.get(name) is definition
+        else f"{getattr(definition, '__module__', '')}:{name}"
+    )
+
+
+def _find(name: str) -> Any:
+    """Return the class or function that `_name` named if it is imported, or else None."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return _KNOWN.get(name, found)
+
+
+class Packer:
+    """Turns trees into nodes.
+
+    Args:
+        framework: Converts the tensors and objects.
+        store: Receives each tensor with its name, and returns the plain data that stands for it.
+        identities: Whether to record which values are the same object.
+    """
+
+    def __init__(
+        self, framework: Framework, store: Callable[[Any, str], Any], *, identities: bool = False
+    ) -> None:
+        self._framework, self._store, self._identities = framework, store, identities
+        self._seen: dict[Hashable, tuple[int, object]] = {}  # keeps each address from being reused
+
+    def pack(self, tree: Any, name: str) -> Any:
+        """Return a tree's node, or raise a `UserError` that names the part that cannot be saved."""
+        try:
+            return self._pack(tree, name)
+        except RecursionError:
+            raise UserError(f"{name} contains itself") from None
+
+    def _pack(self, value: Any, name: str) -> Any:
+        cls = type(value)
+        if (
+            value is None
+            or cls in (bool, float, str, bytes)
+            or (cls is int and abs(value) < 1 << 63)
+        ):
+            return value
+        key: Hashable = id(value)
+        if self._framework.is_tensor(value):
+            key, kind = self._framework.address(value), "tensor"
+            detail, children = list(self._framework.layout(value)), self._store(value, name)
+        else:
+            kind, detail, parts = self._split(value, name)
+            children = [self._pack(part, f"{name}{suffix}") for suffix, part in parts]
+        if not self._identities:
+            return [kind, 0, detail, children]
+        return [kind, self._seen.setdefault(key, (len(self._seen) + 1, value))[0], detail, children]
+
+    def _split(self, value: Any, name: str) -> tuple[str, Any, list[tuple[str, Any]]]:
+        """Return a value's kind, its detail, and its children with the suffixes of their names."""
+        cls = type(value)
+        if cls in _VALUES:
+            return "value", cls.__name__, [("", part) for part in _VALUES[cls](value)]
+        if isinstance(value, np.generic) and self._framework.is_tensor(array := np.asarray(value)):
+            return "scalar", [list(self._framework.layout(array)), array.tobytes()], []
+        if cls is np.ndarray and value.dtype == object:
+            return "objects", value.shape, [(f".{i}", part) for i, part in enumerate(value.flat)]
+        if isinstance(value, enum.Enum):
+            return "enum", _name(cls), [("", value.value)]
+        if captured := self._framework.capture(value):
+            return "object", [captured[0], cls.__name__], [("", captured[1])]
+        if isinstance(value, type | types.FunctionType | types.MethodType | functools.partial):
+            return "code", _name(value), []
+        if isinstance(value, _SEQUENCES):
+            items = sorted(value, key=repr) if isinstance(value, set | frozenset) else value
+            detail = [_name(cls), getattr(value, "maxlen", None)]
+            return "sequence", detail, [(f".{i}", part) for i, part in enumerate(items)]
+        if isinstance(value, Mapping):
+            factory = value.default_factory if cls is collections.defaultdict else None
+            kind, entries = "mapping", dict(value)
+        elif _is_record(cls):
+            kind, factory, entries = "record", None, _attributes(value)
+        else:
+            raise UserError(f"{name} is a {cls.__name__}, which has no state_dict()")
+        detail = [_name(cls), self._pack(factory, name), [self._pack(key, name) for key in entries]]
+        return kind, detail, [(f".{key}", part) for key, part in entries.items()]
+
+
+def _attributes(record: Any) -> dict[str, Any]:
+    if hasattr(record, "__dict__"):
+        return dict(vars(record))
+    return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
+
+
+class Unpacker:
+    """Turns nodes into trees.
+
+    Each existing object is filled with at most one saved object. For example, a script may start with
+    ``average = model.state_dict()`` and later replace its entries. In a joining worker the entries
+    still are the model's tensors. Those are taken by then, so the average gets new ones.
+
+    Args:
+        framework: Converts the tensors and objects.
+        fetch: Receives what the packer's ``store`` returned, the existing tensor or None, and the name.
+            It returns the tensor's bytes, or None to keep the existing tensor.
+        templates: Objects that may be copied if an object of their class is missing.
+    """
+
+    def __init__(
+        self,
+        framework: Framework,
+        fetch: Callable[[Any, Any, str], Bytes | None],
+        templates: Sequence[object] = (),
+    ) -> None:
+        self._framework, self._fetch, self._templates = framework, fetch, templates
+        self._done: dict[int, Any] = {}
+        self._taken: set[Hashable] = set()
+
+    def unpack(self, node: Any, into: Any, name: str) -> Any:
+        """Return a node's tree, reusing the parts of ``into`` that have the right type and shape.
+
+        Raises:
+            UserError: An object can neither be created nor loaded.
+        """
+        if not isinstance(node, list):
+            return node
+        kind, identity, detail, children = node
+        if identity in self._done:
+            return self._done[identity]
+        if self._key(into) in self._taken:
+            into = None
+        value = getattr(self, f"_unpack_{kind}")(detail, children, into, name)
+        if identity:
+            self._done[identity] = value
+            self._taken.add(self._key(value))
+        return value
+
+    def _key(self, value: Any) -> Hashable:
+        return self._framework.address(value) if self._framework.is_tensor(value) else id(value)
+
+    def _each(self, nodes: Sequence[Any], existing: Sequence[Any], name: str) -> list[Any]:
+        old = [*existing, *[None] * len(nodes)]
+        return [self.unpack(node, old[i], f"{name}.{i}") for i, node in enumerate(nodes)]
+
+    def _unpack_tensor(self, detail: Any, stored: Any, into: Any, name: str) -> Any:
+        layout = Layout(*detail)
+        own = self._framework.layout(into) if self._framework.is_tensor(into) else None
+        if (
+            not own
+            or own[:2] != layout[:2]
+            or (own.device == "numpy") != (layout.device == "numpy")
+        ):
+            into = None
+        data = self._fetch(stored, into, name)
+        return into if data is None else self._framework.from_bytes(data, layout, into)
+
+    def _unpack_value(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        return _KNOWN[detail](*self._each(children, (), name))
+
+    def _unpack_scalar(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        return np.frombuffer(detail[1], detail[0][0])[0] if detail[1] else np.str_()
+
+    def _unpack_objects(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        return np.fromiter(self._each(children, (), name), object).reshape(detail)
+
+    def _unpack_enum(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        cls = _class(detail, into, name, lambda cls: issubclass(cls, enum.Enum))
+        return cls(self.unpack(children[0], None, name))
+
+    def _unpack_code(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        if callable(into) and _name(into) == detail:
+            return into
+        if (found := _find(detail)) is None or not (detail in _KNOWN or _is_users(found)):
+            raise _missing(name, detail)
+        return found
+
+    def _unpack_object(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        kind, cls = detail
+        if type(into).__name__ != cls:
+            similar = [one for one in self._templates if type(one).__name__ == cls]
+            into = copy.deepcopy(similar[0]) if similar and kind == "module" else None
+        own = None if into is None else self._framework.capture(into)
+        tree = self.unpack(children[0], own and own[1], name)
+        try:
+            restored = self._framework.restore(kind, tree, into)
+        except (KeyError, RuntimeError, TypeError, ValueError) as error:
+            reason = " ".join(str(error).split())[:500]
+            raise UserError(f"{name} does not match the run's saved state: {reason}") from error
+        if restored is None:
+            raise _missing(name, cls)
+        return restored
+
+    def _unpack_sequence(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        cls = _class(detail[0], into, name, lambda cls: issubclass(cls, _SEQUENCES), tuple)
+        items = self._each(children, into if isinstance(into, list | tuple) else (), name)
+        if hasattr(cls, "_fields"):
+            return tuple.__new__(cls, items)
+        base: Any = next(base for base in _SEQUENCES if issubclass(cls, base))
+        if (
+            type(into) is not cls
+            or base in (tuple, frozenset)
+            or detail[1] != getattr(into, "maxlen", None)
+        ):
+            return base(items) if detail[1] is None else base(items, detail[1])
+        into.clear()
+        (into.update if base is set else into.extend)(items)
+        return into
+
+    def _entries(
+        self, keys: Any, children: Any, old: Mapping[Any, Any], name: str
+    ) -> dict[Any, Any]:
+        pairs = zip(self._each(keys, (), name), children, strict=True)
+        return {key: self.unpack(node, old.get(key), f"{name}.{key}") for key, node in pairs}
+
+    def _unpack_mapping(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        if _name(type(into)) != detail[0] or not isinstance(into, dict):
+            cls = _KNOWN[detail[0]] if detail[0] in _KNOWN else _find(detail[0])
+            into = cls.__new__(cls) if isinstance(cls, type) and issubclass(cls, dict) else {}
+        if detail[1] is not None:
+            into.default_factory = self.unpack(detail[1], into.default_factory, name)
+        entries = self._entries(detail[2], children, into, name)
+        into.clear()
+        for key, value in entries.items():
+            into[key] = value
+        return into
+
+    def _unpack_record(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        cls = _class(detail[0], into, name, _is_record)
+        old = _attributes(into) if type(into) is cls else {}
+        if type(into) is not cls or getattr(getattr(cls, "__dataclass_params__", 0), "frozen", 0):
+            into = cls.__new__(cls)
+        for key, value in self._entries(detail[2], children, old, name).items():
+            object.__setattr__(into, key, value)
+        return into
+
+
+def _class(
+    saved: str, into: Any, name: str, allowed: Callable[[type], bool], default: type | None = None
+) -> Any:
+    """Return the class with a saved name. A class in a function is known only through ``into``."""
+    cls = type(into) if _name(type(into)) == saved else _find(saved)
+    if isinstance(cls, type) and allowed(cls):
+        return cls
+    if default is None:
+        raise _missing(name, saved)
+    return default
+
+
+def _missing(name: str, cls: str) -> UserError:
+    return UserError(
+        f"{name} is a {cls.rpartition(':')[2]} in the run's saved state, but this worker has not "
+        "created it: create it before the loop, because a joining worker skips the earlier iterations"
+    )
+
+
+def encode(tree: Any, framework: Framework, name: str = "the value") -> bytes:
+    """Serialize a small tree. Equal trees with equally ordered keys give equal bytes.
+
+    Raises:
+        UserError: A part cannot be saved. The message calls the tree ``name``.
+    """
+    packer = Packer(framework, lambda tensor, _: framework.to_bytes(tensor).data)
+    return bytes(msgpack.packb(packer.pack(tree, name)))
+
+
+def decode(data: bytes, framework: Framework, into: Any = None) -> Any:
+    """Return the tree that `encode` serialized, reusing the matching parts of ``into``.
+
+    A new tensor is on the same kind of device as the original, or on the CPU if there is none.
+    """
+    unpacker = Unpacker(framework, lambda stored, *_: np.frombuffer(bytearray(stored), np.uint8))
+    return unpacker.unpack(msgpack.unpackb(data), into, "the value")

@@ -1,0 +1,207 @@
+"""Converts PyTorch's tensors, modules, optimizers and generators for `nodes.frameworks.state`."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from nodes.frameworks.state import Framework, Layout
+from nodes.frameworks.state.framework import Bytes
+
+
+@functools.cache
+def _accelerator() -> str | None:
+    device = torch.accelerator.current_accelerator(check_available=True)
+    return None if device is None else device.type
+
+
+def _device(kind: str) -> str:
+    """Return the kind of device on which this worker keeps what another one had on ``kind``."""
+    return "cpu" if kind == "cpu" else _accelerator() or "cpu"
+
+
+def _device_generator() -> Any:
+    """Return the accelerator's module, such as ``torch.cuda``, if the script uses the accelerator."""
+    module = (kind := _accelerator()) and torch.get_device_module(kind)
+    return module if module and getattr(module, "is_initialized", lambda: True)() else None
+
+
+def _plain(name: str) -> str:
+    """Return a tensor's name without the wrappers that ``torch.compile`` adds."""
+    return name.replace("_orig_mod.", "")
+
+
+def _parameters(optimizer: Any) -> dict[int, Any]:
+    return dict(enumerate(p for group in optimizer.param_groups for p in group["params"]))
+
+
+def _gradients(parameters: Mapping[Any, Any]) -> dict[str, Any]:
+    return {
+        "requires_grad": {name: p.requires_grad for name, p in parameters.items()},
+        "grad": {name: p.grad for name, p in parameters.items() if p.grad is not None},
+    }
+
+
+def _restore_gradients(parameters: Mapping[Any, Any], tree: Any) -> None:
+    for name, parameter in parameters.items():
+        parameter.requires_grad_(tree["requires_grad"][name])
+        grad = tree["grad"].get(name)
+        parameter.grad = None if grad is None else grad.to(parameter.device)
+
+
+class _Torch(Framework):
+    """See `Framework`."""
+
+    def is_tensor(self, value: object) -> bool:
+        if not issubclass(type(value), torch.Tensor):
+            return super().is_tensor(value)
+        tensor: Any = value
+        special = tensor.is_quantized or tensor.is_meta or tensor.is_nested
+        return tensor.layout == torch.strided and not (
+            special or torch.nn.parameter.is_lazy(tensor)
+        )
+
+    def layout(self, tensor: Any) -> Layout:
+        if not isinstance(tensor, torch.Tensor):
+            return super().layout(tensor)
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        return Layout(dtype, list(tensor.shape), tensor.device.type, tensor.nbytes)
+
+    def address(self, tensor: Any) -> Hashable:
+        if not isinstance(tensor, torch.Tensor):
+            return super().address(tensor)
+        return tensor.data_ptr() or id(tensor), tensor.dtype, tensor.shape, tensor.stride()
+
+    def to_numpy(self, tensor: Any) -> npt.NDArray[Any]:
+        if not isinstance(tensor, torch.Tensor):
+            return super().to_numpy(tensor)
+        narrow = tensor.is_floating_point() and tensor.itemsize < 4
+        return (tensor.float() if narrow else tensor).numpy(force=True)
+
+    def to_bytes(self, tensor: Any) -> Bytes:
+        if not isinstance(tensor, torch.Tensor):
+            return super().to_bytes(tensor)
+        dense = tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()
+        return dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy()
+
+    def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
+        if layout.device == "numpy":
+            return super().from_bytes(data, layout, into)
+        dtype = getattr(torch, layout.dtype)
+        values = torch.frombuffer(data, dtype=dtype) if data.size else torch.empty(0, dtype=dtype)
+        values = values.reshape(layout.shape)
+        if into is None or into.is_inference() or 0 in into.stride():
+            return values.to(_device(layout.device) if into is None else into.device, copy=True)
+        into.detach().copy_(values)
+        return into
+
+    def capture(self, value: Any) -> tuple[str, Any] | None:
+        if isinstance(value, torch.nn.Module):
+            state = {_plain(name): one for name, one in value.state_dict(keep_vars=True).items()}
+            buffers = {_plain(name): one for name, one in value.named_buffers()}
+            return "module", {
+                "state": state,
+                "buffers": {name: one for name, one in buffers.items() if name not in state},
+                "training": [module.training for module in value.modules()],
+                **_gradients({_plain(name): p for name, p in value.named_parameters()}),
+            }
+        if isinstance(value, torch.optim.Optimizer):
+            # It may train tensors that belong to no module, such as a temperature.
+            parameters = _parameters(value)
+            own = {"parameters": parameters, **_gradients(parameters)}
+            return "optimizer", {**value.state_dict(), **own}
+        if isinstance(value, torch.Generator):
+            return "torch.Generator", (value.device.type, value.get_state())
+        if isinstance(value, torch.Tensor) and value.is_sparse:
+            return "torch.sparse", (value._indices(), value._values(), list(value.shape))
+        if isinstance(value, torch.dtype | torch.device | torch.Size):
+            size = isinstance(value, torch.Size)
+            return f"torch.{type(value).__name__}", list(value) if size else str(value)
+        return super().capture(value)
+
+    def restore(self, kind: str, tree: Any, into: Any) -> Any:
+        if kind == "torch.Generator":
+            return (into or torch.Generator(tree[0])).set_state(tree[1])
+        if kind == "torch.sparse":
+            return torch.sparse_coo_tensor(*tree, check_invariants=True)
+        if kind == "torch.dtype":
+            return getattr(torch, tree.removeprefix("torch."))
+        if kind == "torch.device":
+            return into or torch.device(_device(tree))
+        if kind == "torch.Size":
+            return torch.Size(tree)
+        if kind == "module" and into is not None:
+            _restore_module(into, tree)
+        elif kind == "optimizer" and into is not None:
+            _restore_optimizer(into, tree)
+        else:
+            return super().restore(kind, tree, into)
+        return into
+
+    def frozen(self, value: Any) -> Mapping[str, Any]:
+        named = value.named_parameters() if isinstance(value, torch.nn.Module) else ()
+        return {_plain(name): p for name, p in named if not p.requires_grad}
+
+    def get_generators(self) -> dict[str, bytes]:
+        states = {"cpu": torch.get_rng_state()}
+        if module := _device_generator():
+            states[str(_accelerator())] = module.get_rng_state()
+        return {kind: state.numpy().tobytes() for kind, state in states.items()}
+
+    def set_generators(self, states: Mapping[str, bytes]) -> None:
+        for kind, state in states.items():
+            if kind in ("cpu", _accelerator()):
+                module: Any = torch if kind == "cpu" else torch.get_device_module(kind)
+                module.set_rng_state(torch.from_numpy(np.frombuffer(bytearray(state), np.uint8)))
+
+    def seed_generators(self, seed: int) -> None:
+        torch.default_generator.manual_seed(seed)  # torch.manual_seed takes 100 times as long
+        if module := _device_generator():
+            module.manual_seed(seed)
+
+
+def _restore_module(module: Any, tree: Any) -> None:
+    parameters = {_plain(name): p for name, p in module.named_parameters()}
+    for name, parameter in parameters.items():
+        saved = tree["state"].get(name, parameter)
+        if saved.dtype != parameter.dtype:  # load_state_dict would convert it silently
+            raise TypeError(f"{name} is {parameter.dtype} here, but {saved.dtype} there")
+    own = module.state_dict()
+    names = {_plain(name): name for name in own}
+    own.clear()  # it keeps the modules' versions in an attribute
+    own.update({names.get(name, name): value for name, value in tree["state"].items()})
+    # A script may replace a buffer by one of another shape, or fill one that was None.
+    for prefix, owner in module.named_modules():
+        for key, buffer in owner._buffers.items():
+            name = _plain(f"{prefix}.{key}".lstrip("."))
+            saved = tree["state"].get(name, tree["buffers"].get(name, buffer))
+            if saved is not buffer:
+                owner._buffers[key] = saved if buffer is None else saved.to(buffer.device)
+    module.load_state_dict(own)
+    for one, training in zip(module.modules(), tree["training"], strict=True):
+        one.training = training
+    _restore_gradients(parameters, tree)
+
+
+def _restore_optimizer(optimizer: Any, tree: Any) -> None:
+    parameters = _parameters(optimizer)
+    own = ("parameters", "requires_grad", "grad")
+    optimizer.load_state_dict({key: value for key, value in tree.items() if key not in own})
+    for index, parameter in parameters.items():
+        if (saved := tree["parameters"][index]).shape != parameter.shape:
+            raise ValueError(f"parameter {index} has the shape {list(saved.shape)} there")
+        parameter.detach().copy_(saved)
+        # load_state_dict has converted all state to the parameter's type, which may round it.
+        for key, value in tree["state"].get(index, {}).items():
+            if isinstance(value, torch.Tensor):
+                state = optimizer.state[parameter]
+                state[key] = value.to(state[key].device)
+    _restore_gradients(parameters, tree)
+
+
+TORCH: Framework = _Torch()
