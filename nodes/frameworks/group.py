@@ -1,0 +1,151 @@
+"""The interface between a script's loop and the other workers of its run.
+
+Every worker executes the whole script, and so makes the same sequence of *collectives*. In a
+collective, the workers share the computation of some numbered parts, such as the microbatches of a
+step. Each worker then receives the sum of the parts' arrays, and every part's bytes.
+
+`nodes.frameworks.worker` implements `Group` for a run on a cluster. `LocalGroup` implements it for a
+script that was started with plain ``python``. All methods block, and only the script's thread calls
+them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from nodes.frameworks.description import Description
+from paramserver.base import Floats, Span
+
+SaveState = Callable[[Path], None]
+"""Writes the script's state to the given file; see `nodes.frameworks.state`."""
+
+
+class Total(NamedTuple):
+    """The result of a collective, which is the same in every worker.
+
+    Attributes:
+        arrays: The sum of each array over all parts, float32 [size], added in the order of the reduction
+            tree. An entry may be None if no part had that array. The caller must not modify the
+            arrays, and may read them only until it begins the next collective.
+        parts: The bytes of each part, in order.
+        workers: The note of each worker that took part, by name, with the main worker first.
+    """
+
+    arrays: Sequence[Floats | None]
+    parts: Sequence[bytes]
+    workers: Mapping[str, bytes]
+
+
+class Collective(Protocol):
+    """One worker's side of a collective."""
+
+    def next(self) -> Span | Total:
+        """Return the next range of parts that this worker must compute, or the result.
+
+        The range is a subtree of `paramserver.config.spec.reduction`. Once the worker's own parts are
+        done, this method waits for the others, and returns further parts if a worker fails meanwhile.
+
+        Raises:
+            UserError: The main worker has begun a different collective.
+        """
+
+    def send(self, index: int, array: Floats | None) -> None:
+        """Start sending the current subtree's sum of array ``index``, without blocking.
+
+        Any thread may call this method, at most once for each array and subtree. None stands for zeros.
+        The array is contiguous, and must stay unchanged until `next` has returned the result.
+        """
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        """End the current subtree with the bytes of each of its parts. Arrays not sent are zeros.
+
+        ``examples`` is the number of training examples in the subtree, from which the worker's speed is
+        measured. It is 0 in any other collective.
+        """
+
+
+class StepSummary(NamedTuple):
+    """What the run's progress output, status page and trackers learn about one step.
+
+    Attributes:
+        step: The number of steps before this one, over all loops of the script.
+        examples: The examples of the whole step.
+        metrics: The step's mean of each metric. One of them is "loss".
+        learning_rate: The rate of the first parameter group, if the framework exposes it.
+    """
+
+    step: int
+    examples: int
+    metrics: Mapping[str, float]
+    learning_rate: float | None = None
+
+
+class Group(Protocol):
+    """The workers that execute one script.
+
+    Attributes:
+        seed: The run's seed, from which each microbatch's seed is derived; 63 bits.
+        settings: The run's `nodes.frameworks.settings.ScriptConfig`, or None without a run.
+    """
+
+    seed: int
+    settings: Any
+
+    @property
+    def is_main(self) -> bool:
+        """True in one worker. The value changes only during a call of another method."""
+
+    @property
+    def microbatches(self) -> int:
+        """The number of microbatches per step. It is the same in all workers between two boundaries."""
+
+    def share(self, parts: int) -> Sequence[int]:
+        """Return the parts that this worker would compute in a collective, for prefetching."""
+
+    def join(self, description: Description) -> Path | None:
+        """Join the other workers. Call this once, before any other method.
+
+        Returns:
+            A file that a `SaveState` has written at a boundary, or None to start at the script's top.
+            The caller must go to that boundary, and continue as if `boundary` had just returned there.
+            Until then it must not call `boundary`, `begin` or the methods that report.
+        """
+
+    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+        """Mark a place at which the script's state is complete, such as the start of a step.
+
+        All workers pass the same boundaries. Here the group admits workers, changes their shares, and
+        calls ``save`` in the main worker if a joining worker or a checkpoint needs the state.
+        ``checkpoint`` asks for a checkpoint now, because a loop has ended.
+
+        Raises:
+            SystemExit: This worker is leaving, or the run has stopped.
+        """
+
+    def begin(self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"") -> Collective:
+        """Begin the next collective.
+
+        Args:
+            label: Says what the script is doing, such as "step 7 at train.py:31". It must be equal in
+                all workers, as must ``parts`` and ``sizes``.
+            parts: The number of parts; at least 1.
+            sizes: The number of elements of each array, in about the order in which they are sent.
+            note: This worker's entry in `Total.workers`.
+        """
+
+    def report_step(self, summary: StepSummary) -> None:
+        """Report a step that has ended, without blocking."""
+
+    def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
+        """Report that ``epoch`` (from 1, over all loops) has ended, without blocking."""
+
+    def report_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Report metrics that were logged outside a step, such as those of a validation."""
+
+    def report_length(self, steps: int | None, epochs: int | None) -> None:
+        """Report the numbers of steps and epochs at which the current loops will end, if known."""
+
+    def at_exit(self, save: SaveState) -> None:
+        """Register the function that saves the final state once the script has ended successfully."""
