@@ -26,9 +26,9 @@ class Total(NamedTuple):
     """The result of a collective, which is the same in every worker.
 
     Attributes:
-        arrays: The sum of each array over all parts, float32 [size], added in the order of the reduction
-            tree. An entry may be None if no part had that array. The caller must not modify the
-            arrays, and may read them only until it begins the next collective.
+        arrays: The sum of each array over all parts, float32 [size], added in the order of the
+            reduction tree. An entry may be None if no part had that array. The caller must not modify
+            the arrays, and may read them only until it begins the next collective.
         parts: The bytes of each part, in order.
         workers: The note of each worker that took part, by name, with the main worker first.
     """
