@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         CHECKPOINTS_DIR,
         MODEL_FILE,
         MODEL_INFO_FILE,
+        STATE_FILE,
         Checkpoint,
         has_checkpoints,
         is_ahead,

@@ -54,7 +54,7 @@ class Manifest(FrozenModel):
             acknowledged by then.
         shards: The number of shards that held the table.
         folder: The folder of the checkpoint's files.
-        slices: The version and the files of each slice.
+        slices: The version and the files of each slice; see `has_slices`.
         opaque: Further files by name, whose content only the run's task interprets.
         run: The state of the run; None for a table of the client library.
     """
@@ -71,15 +71,16 @@ class Manifest(FrozenModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if len(self.slices) != self.spec.slices or not all(one.files for one in self.slices):
-            raise ValueError(f"it does not list the files of {self.spec.slices} slices")
+        slices = self.spec.slices if self.run is None or has_slices(self.run.spec) else 0
+        if len(self.slices) != slices or not all(one.files for one in self.slices):
+            raise ValueError(f"it does not list the files of {slices} slices")
         if self.run is None:
             return self
         spec, progress, consistency = self.run.spec, self.run.progress, self.spec.consistency
         found = spec.table, progress.consistency, progress.examples_per_epoch
         if found != (self.spec, consistency, spec.examples):
             raise ValueError("the run's state does not match its specification")
-        if consistency == "bsp" and {one.step for one in self.slices} != {progress.updates}:
+        if consistency == "bsp" and {one.step for one in self.slices} - {progress.updates}:
             raise ValueError("the run and its slices are not at the same step")
         return self
 
@@ -91,6 +92,14 @@ class Manifest(FrozenModel):
             for index, stored in enumerate(self.slices)
             for number, file in enumerate(stored.files)
         }
+
+
+def has_slices(spec: RunSpec) -> bool:
+    """Return True if a run's checkpoints include its table.
+
+    A script's weights are in its workers, so its table is worth saving only if it has sparse rows.
+    """
+    return not spec.runs_script or bool(spec.table.rows)
 
 
 def slice_file_name(index: int, number: int) -> str:

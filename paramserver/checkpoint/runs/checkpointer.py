@@ -97,7 +97,8 @@ class Checkpointer:
         check: Callable[[Checkpoint], Awaitable[None]],
         *,
         keep: int,
-        training: bool,
+        training: bool = False,
+        script_step: int | None = None,
     ) -> Checkpoint:
         """Try once to take a checkpoint. If nothing has changed, the last checkpoint is returned.
 
@@ -108,6 +109,7 @@ class Checkpointer:
             keep: The number of checkpoints to keep. Only `MIN_KEPT` are kept if the disk is full.
             training: False if the run has ended. The shards then reserve no memory for updates during
                 the checkpoint.
+            script_step: In a script's run, the step at which the state in ``opaque_files`` was saved.
 
         Raises:
             StorageFailed: The directory is full or unavailable.
@@ -120,7 +122,11 @@ class Checkpointer:
         folders: list[str] = []
         try:
             async with self.snapshots.session(reserve=training) as pin:
-                state, snapshot = await self.snapshots.take(pin)
+                snapshot: Snapshot | None
+                if script_step is None:
+                    state, snapshot = await self.snapshots.take(pin)
+                else:
+                    state, snapshot = await self.snapshots.take_after(script_step, pin)
                 version = spec.attempt, step_of(state)
                 if training and previous and previous.owner == log.owner:
                     last = Checkpoint.of(checkpoints, previous)
@@ -132,15 +138,15 @@ class Checkpointer:
                 folders.append(folder_name(position, *version, f"{log.owner}{next(self._tries):x}"))
                 await self._collect(log, keep)  # frees the room that a crashed driver's files take
                 path = None if self.relays_next else _path_of(checkpoints.directory)
-                self.relays_next = path is not None  # in case the shards' storage fails
+                self.relays_next = bool(path and snapshot)  # in case the shards' storage fails
                 write = FolderFiles(self._calls, checkpoints, folders[0]).write
-                slices = await self._write(snapshot, folders[0], path, write)
+                slices = await self._write(snapshot, folders[0], path, write) if snapshot else []
             manifest = Manifest(
                 table=spec.table_name,
                 spec=spec.table,
                 owner=log.owner,
                 time=started,
-                shards=len(snapshot.primaries.replicas),
+                shards=len(snapshot.primaries.replicas) if snapshot else 0,
                 folder=folders[0],
                 slices=tuple(slices),
                 opaque={
@@ -219,8 +225,9 @@ class Checkpointer:
         folder, slices = checkpoint.manifest.folder, checkpoint.manifest.slices
         read = FolderFiles(self._calls, checkpoint.log, folder).read
         self._named = checkpoint if checkpoint.is_named else None
-        await self._load(slices, folder, _path_of(checkpoint.log.directory), read)
-        await self._resume(checkpoint.run, max(one.updates for one in slices))
+        if slices:
+            await self._load(slices, folder, _path_of(checkpoint.log.directory), read)
+        await self._resume(checkpoint.run, max((one.updates for one in slices), default=0))
 
     async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
         """Start the run from the given weights (float32 [size]) and rows instead of random ones."""

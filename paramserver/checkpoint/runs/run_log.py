@@ -127,7 +127,8 @@ class RunLog:
             LockLost: A later driver has taken over.
         """
         position, previous = self.take_over()
-        if previous and (previous.owner, previous.slices) == (self.owner, manifest.slices):
+        same = previous and (previous.owner, previous.slices) == (self.owner, manifest.slices)
+        if previous and same and (manifest.slices or previous.opaque == manifest.opaque):
             self.newest = previous
             return previous
         folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner)

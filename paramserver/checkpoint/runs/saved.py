@@ -38,6 +38,8 @@ BEST_FILE = "best.safetensors"
 """The best model so far. A run can resume from a checkpoint whose copy of it is damaged."""
 MODEL_INFO_FILE = "model.json"
 """The opaque file of a checkpoint with what a task needs for a model file, apart from the weights."""
+STATE_FILE = "state.safetensors"
+"""The opaque file of a script's checkpoint, with the state that its main worker has saved."""
 _FOLDER = re.compile(r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})-[0-9a-f]+")
 
 

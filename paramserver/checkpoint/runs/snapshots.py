@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from paramserver.base import gather_or_cancel
+from paramserver.checkpoint.manifest import has_slices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.client import Router
 from paramserver.config import RunSpec
@@ -199,6 +200,16 @@ class RunSnapshots:
         raise TryAgain(
             f"run {self.spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
         )
+
+    async def take_after(self, step: int, pin: Pin) -> tuple[dict[str, object], Snapshot | None]:
+        """Return what belongs to a script's state after ``step`` steps; raises like `take`.
+
+        That is the scheduler's state, and the slices of that step if the run's checkpoints have any.
+        """
+        reply = await self._request(TakeSnapshot(run=self.spec.name, ahead=0, committed=step))
+        if reply.state is None:
+            raise NotReady(f"the scheduler of run {self.spec.name} has no state for step {step}")
+        return reply.state, await pin(step) if has_slices(self.spec) else None
 
     async def _snapshot_at(self, step: int, pin: Pin) -> tuple[dict[str, object], Snapshot]:
         """Return the scheduler's state and a snapshot of the table, both from the start of ``step``.

@@ -6,6 +6,6 @@ and `paramserver.training.worker`.
 - `driver` drives one attempt of a run. Start reading there.
 - `plan` describes what to train and where to start, and `restarts` begins new attempts.
 - `ownership` decides which driver owns a run, and fences earlier drivers.
-- `saver` decides when and how to write checkpoints and models.
+- `saver` decides when and how to write checkpoints and models, and `script_saver` does so for scripts.
 - `best_model` and `directory` manage the files in the run's directory.
 """

@@ -23,6 +23,7 @@ from paramserver.cluster.messages import Probe
 from paramserver.config import RunSpec
 from paramserver.errors import (
     BadVersion,
+    LockLost,
     ParamserverError,
     RequestFailed,
     ShardFull,
@@ -52,6 +53,7 @@ from paramserver.training.driver.ownership import (
 )
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.script_saver import ScriptSaver
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, Task
 
@@ -103,6 +105,9 @@ class Driver:
         self._unreachable = self._warned_unreachable = self._warned_idle = False
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
+        self._saver: RunSaver | None = None
+        self._fenced: LockLost | None = None
+        self._committing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
 
@@ -124,6 +129,34 @@ class Driver:
         """Set how many workers and shards the attempt waits for before it starts."""
         peers = {"workers": workers, "min_workers": workers, "min_shards": shards}
         self._spec = self._spec.model_copy(update=peers)
+
+    @property
+    def spec(self) -> RunSpec:
+        """The attempt's specification. Its attempt number may grow when the run is submitted."""
+        return self._spec
+
+    async def commit_state(self, file: Path, step: int) -> None:
+        """Commit the state that a script has saved after ``step`` steps as the run's next checkpoint.
+
+        As with any periodic checkpoint, a failure of the storage is only logged and reported.
+
+        Args:
+            file: The state, with the name `STATE_FILE`. It must stay in place until the next call has
+                returned or the attempt has ended.
+            step: The number of steps that the script had taken.
+
+        Raises:
+            TryAgain: The attempt has ended.
+            LockLost: Another driver has taken over the run's checkpoints.
+        """
+        async with self._committing:
+            if not isinstance(self._saver, ScriptSaver):
+                raise TryAgain(f"attempt {self._spec.attempt} of run {self._spec.name} has ended")
+            try:
+                await self._saver.commit(file, step)
+            except LockLost as error:
+                self._fenced = error
+                raise
 
     @property
     def stopping(self) -> bool:
@@ -187,17 +220,20 @@ class Driver:
         try:
             checkpoint = self.plan.resume.checkpoint if self.plan.resume is not None else None
             self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
-            saver = RunSaver(self.plan, self._spec, self._peer, self.output, self._solver)
+            kind = ScriptSaver if self._spec.runs_script else RunSaver
+            saver = self._saver = kind(self.plan, self._spec, self._peer, self.output, self._solver)
             async with asyncio.TaskGroup() as group:
                 serving = group.create_task(self._serve_blobs())
                 state = await self._follow(result, saver, group)
                 serving.cancel()
                 if self._solving is not None:
                     await self._finish_solver(self._solving, result)
-            await self._finish(result, state, saver)
+            async with self._committing:
+                await self._finish(result, state, saver)
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         finally:
+            self._saver = None
             if saver is not None:
                 saver.close()
             await self._withdraw()
@@ -330,6 +366,8 @@ class Driver:
 
     def _check_tenure(self) -> None:
         """Raise `LockLost` if another driver has taken the run over."""
+        if self._fenced is not None:
+            raise self._fenced
         spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
         if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)

@@ -88,6 +88,7 @@ class Plan(Generic[T]):
             is stored.
         restores_best: True if the run's result depends on the file of its best model.
         model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
+        export_state: For a script, a blocking function that reads a state file and writes a model file.
     """
 
     task: T
@@ -106,6 +107,7 @@ class Plan(Generic[T]):
     tenure: int = 0
     restores_best: bool = False
     model_info: Callable[[], bytes] | None = None
+    export_state: Callable[[Path, Path], None] | None = None
 
     def spec(
         self,

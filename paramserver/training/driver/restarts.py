@@ -22,7 +22,8 @@ async def drive(
         driver: The driver of the first attempt.
         result: Updated as the run progresses.
         on_driver: Called with the driver of each attempt before it starts.
-        restarts: Maximum number of additional attempts.
+        restarts: Maximum number of additional attempts. A script needs one whenever its only worker
+            dies, so its attempts that have committed a checkpoint do not count.
 
     Returns:
         ``result``.
@@ -36,9 +37,12 @@ async def drive(
     loop = asyncio.get_running_loop()
     while True:
         on_driver(driver)
+        log = driver.plan.log
+        newest = log and log.newest
         try:
             return await driver.run(result)
         except SlicesLost as error:
+            restarts += bool(restarts and driver.plan.script and log and log.newest != newest)
             if driver.stopping or result.restarts >= restarts:
                 raise SlicesLost(f"{error}; {_advice(driver)}") from error
             lost = str(error)

@@ -219,7 +219,7 @@ class RunSaver:
 
     async def _check_divergence(self, checkpoint: Checkpoint) -> None:
         task, table = self._plan.task, self._spec.table
-        if table.size > MAX_PROBED_PARAMETERS or self._spec.runs_script:
+        if table.size > MAX_PROBED_PARAMETERS:
             return
         with self._checkpointer.new_export() as export:
             await self._checkpointer.export_checkpoint(checkpoint, export, rows=False)

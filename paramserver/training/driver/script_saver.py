@@ -1,0 +1,94 @@
+"""Commits the state that a script's main worker has saved as a checkpoint, and exports its model."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, RunLog
+from paramserver.errors import NotReady, ParamserverError, StorageFailed
+from paramserver.scheduler.messages import RequestCheckpoint
+from paramserver.training.driver.saver import RunSaver
+from paramserver.training.result import Result
+
+
+class ScriptSaver(RunSaver):
+    """The `RunSaver` of a script, whose state is in its workers and not on the shards.
+
+    The driver cannot take a checkpoint by itself. When one is due, it asks the scheduler, whose next
+    plan makes the main worker save its state. That state arrives in `commit`, and becomes the opaque
+    file `STATE_FILE` of an ordinary checkpoint.
+
+    The newest state stays on the driver's disk, also if its commit has failed. When the run ends, that
+    state therefore gets the same retries as any final checkpoint, and the model is exported from it.
+    """
+
+    _state: tuple[Path, int] | None = None  # the newest file, and its step
+    _committed: Checkpoint | None = None  # the checkpoint of that state
+    _number = 0  # of the next checkpoint
+
+    def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
+        """Ask the scheduler for checkpoint ``number`` if it is due and nobody has asked yet."""
+        self._number, now = number, self._loop.time()
+        if not requested and now - self._saved_at >= self._plan.checkpoint_interval:
+            self._saved_at = now
+            group.create_task(self._request_checkpoint())
+
+    async def _request_checkpoint(self) -> None:
+        with contextlib.suppress(ParamserverError):  # the next interval asks again
+            request = RequestCheckpoint(self._spec.name)
+            await self._peer.pool.request(self._scheduler(), request, timeout=self._spec.timeout)
+
+    async def commit(self, file: Path, step: int) -> None:
+        """Commit a state as the next checkpoint; see `Driver.commit_state`."""
+        self._state, self._committed = (file, step), None
+        await self._save_and_report(self._number)
+
+    async def checkpoint(self) -> tuple[Path | None, str | None]:
+        """Commit the newest state, unless that has been done; see `RunSaver.checkpoint`."""
+        return await super().checkpoint() if self._state is not None else (None, None)
+
+    async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
+        assert self._state is not None
+        file, step = self._state
+
+        async def opaque_files(_: Mapping[str, Any]) -> list[Path]:
+            self._transfers += 1
+            return [file]
+
+        async def upload(_: Checkpoint) -> None:
+            if run_log is self._log and self._plan.upload is not None:
+                await self._blocking(self._plan.upload)
+
+        self._committed = self._committed or await self._checkpointer.save(
+            run_log, opaque_files, upload, keep=self._plan.keep_checkpoints, script_step=step
+        )
+        return self._committed
+
+    async def save_final(self, result: Result, timeout: Callable[[], float]) -> None:
+        """Commit the newest state if necessary, and export its model; see `RunSaver.save_final`."""
+        if self._state is not None:
+            await super().save_final(result, timeout)
+
+    async def _export(self, result: Result, checkpoint: Checkpoint | None, *, final: bool) -> None:
+        await self._blocking(self._write_script_model, None if final else checkpoint)
+        result.model_file = str(self._output / MODEL_FILE)
+
+    def _write_script_model(self, checkpoint: Checkpoint | None) -> None:
+        """Write the model of ``checkpoint``, or else of the newest state."""
+        if (export := self._plan.export_state) is None:
+            return
+        try:
+            with tempfile.TemporaryDirectory(prefix=".checkpoint-", dir=self._output) as folder:
+                file = Path(folder, STATE_FILE)
+                if checkpoint is not None:
+                    checkpoint.fetch(STATE_FILE, file)
+                elif self._state is not None:
+                    file = self._state[0]
+                export(file, self._output / MODEL_FILE)
+        except (OSError, NotReady) as error:
+            raise StorageFailed(f"cannot write the model in {self._output}: {error}") from error
