@@ -70,7 +70,7 @@ from paramserver.rpc import (
     is_local,
 )
 from paramserver.scheduler import SchedulerHost
-from paramserver.shard import Applier, Replicator, RowMemory, Shard, SliceStore
+from paramserver.shard import Applier, Reducer, Replicator, RowMemory, Shard, SliceStore
 from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
 
@@ -166,12 +166,14 @@ class Peer:
         self._shard: Shard | None = None
         self._replicator: Replicator | None = None
         self._checkpoints: CheckpointService | None = None
+        self._reducer = Reducer(me, memory=self._shard_memory, wait=LONG_POLL_FRACTION * timeout)
         if shard:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
             self._applier = Applier(open_optimizer_device)
             self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self._shard.handlers)
+            self.requests.add(collect_handlers(self._reducer))
             self._replicator = Replicator(
                 me,
                 self.store,
@@ -460,6 +462,7 @@ class Peer:
     def _apply_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
         if self._shard is not None and self._replicator is not None:
             self._shard.apply_map(cluster_map)
+            self._reducer.apply_map(cluster_map)
             self._replicator.apply_map(cluster_map)
         for member in removed_members(self.view.map, cluster_map):
             if member.id != self.me:  # fail its requests, so that they are rerouted

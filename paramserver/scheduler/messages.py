@@ -1,4 +1,4 @@
-"""Messages between a run's scheduler and its workers, driver and operators (kinds 95 to 127).
+"""Messages between a run's scheduler and its workers, driver and operators (kinds 93 to 127).
 
 In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
 positions index the epoch's permutation, and ranges are half-open.
@@ -7,11 +7,12 @@ positions index the epoch's permutation, and ranges are half-open.
 from __future__ import annotations
 
 from dataclasses import field
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field, SkipValidation
 
-from paramserver.config import MAX_WEIGHT, RateValue, Sums, Window
+from paramserver.base import PeerId
+from paramserver.config import MAX_METRICS, MAX_WEIGHT, MetricName, RateValue, Sums, Window
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.run_document import RunDocument, Validation
 
@@ -298,6 +299,135 @@ class TimeBreakdown(NamedTuple):
         )
 
 
+class ReplicaPlan(NamedTuple):
+    """The workers of a script, the main worker first, and the microbatches that each gets per step."""
+
+    generation: Increment
+    members: list[PeerId]
+    shares: list[Increment]
+
+    @property
+    def microbatches(self) -> int:
+        """The number of microbatches per step."""
+        return sum(self.shares)
+
+
+MAX_RECORDS = 512
+"""The most records in one report."""
+Metric = Annotated[float, Field(ge=-1e200, le=1e200)]
+Activity = Literal["script", "computing", "waiting", "ending"]
+"""What a script is doing: its own code, a microbatch, or waiting in a collective or at its end."""
+Outcome = Literal["done", "stopped", "left", "lost"]
+"""How a script's worker ends. With "lost", it asks for another attempt from the last checkpoint."""
+
+
+class ScriptRecord(NamedTuple):
+    """An event in a script after `step` steps: one more step, the end of `epoch`, or logged metrics.
+
+    "saved" means that the main worker has saved a checkpoint, which needs the scheduler's state.
+    """
+
+    kind: Literal["step", "epoch", "validation", "saved"]
+    step: Increment
+    epoch: Increment = 0
+    examples: Increment = 0
+    metrics: Annotated[dict[MetricName, Metric], Field(max_length=MAX_METRICS)] = {}  # noqa: RUF012
+    learning_rate: RateValue | None = None
+
+
+class ReplicaProgress(NamedTuple):
+    """The position of a script's worker.
+
+    Attributes:
+        generation: The generation of the plan that it has adopted.
+        collective: The number of the last collective that it has begun.
+        step: The steps that it has taken.
+        examples: The examples that it has computed.
+        activity: What it is doing.
+        seconds: For how long it has been doing that.
+        longest: The longest time that it has needed for a subtree of microbatches.
+        failing: For how long its requests to a reducer have been failing.
+        near_driver: True if it is on the driver's host.
+        speed: Its speed, if it has computed since its previous report.
+        records: If it is the main worker, what has happened since its previous report.
+        length: The steps and the epochs at which the script's current loops will end, if it says so.
+        published: The plan for whose joiners it has published its state.
+        unpublished: True if it has failed to publish that state.
+        outcome: Set in its last report.
+    """
+
+    generation: Increment
+    collective: Annotated[int, Field(ge=0)]
+    step: Increment
+    examples: Increment
+    activity: Activity
+    seconds: Duration
+    longest: Duration
+    failing: Duration
+    near_driver: bool
+    speed: Speed | None
+    records: Annotated[list[ScriptRecord], Field(max_length=MAX_RECORDS)]
+    length: tuple[Increment | None, Increment | None] | None = None
+    published: ReplicaPlan | None = None
+    unpublished: bool = False
+    outcome: Outcome | None = None
+
+
+@message(87)
+class CheckIn:
+    """What a script's worker tells the others in each collective, through a reducer.
+
+    Attributes:
+        rank: The worker's index in the adopted plan.
+        note: Its script's note.
+        plan: A newer plan, if it knows one. All workers adopt the newest at their next boundary.
+    """
+
+    rank: Increment
+    note: bytes
+    plan: ReplicaPlan | None = None
+
+
+@message(93)
+class PlanState:
+    """Reply to `AwaitPlan`.
+
+    Attributes:
+        plan: The newest plan, if the attempt has started.
+        start: The plan under which this worker starts, once its state is available.
+        checkpoint: The number of the checkpoint that the main worker must save, or 0.
+        stop: True if the main worker must save a checkpoint and end the run.
+        status: The run's status, or "lost" if another attempt follows.
+        error: Why the run has failed.
+        steps: The steps that the scheduler has counted.
+    """
+
+    plan: ReplicaPlan | None = None
+    start: ReplicaPlan | None = None
+    checkpoint: int = 0
+    stop: bool = False
+    status: str = "running"
+    error: str | None = None
+    steps: int = 0
+
+    @property
+    def key(self) -> list[int]:
+        """The values of which a worker must hear at once when they change."""
+        generation = self.plan.generation if self.plan is not None else 0
+        flags = self.start is not None, self.stop, self.status != "running"
+        return [generation, self.checkpoint, *map(int, flags)]
+
+
+@message(94)
+class AwaitPlan(RequestMessage[PlanState]):
+    """Long-poll until the `PlanState.key` for a script's worker differs from `known`."""
+
+    run: str
+    worker: str
+    incarnation: int
+    known: list[int]
+
+
 @message(96)
 class Report(RequestMessage[Ack | SyncState | Work]):
     """A worker's results since its previous report, optionally with a request for work.
@@ -328,6 +458,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         chain_version: Newest chain version of the table that the worker knew after the last of
             `ranges` was applied.
         sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
+        replica: The position of a script's worker.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -357,6 +488,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     chain_version: int = 0
     sync: SyncProgress | None = None
     full_shard: str | None = None
+    replica: ReplicaProgress | None = None
 
 
 @message(97)
@@ -447,6 +579,7 @@ class Directive:
         checkpoint_requested: An operator requested a checkpoint.
         finished: The run has ended; fetch the result.
         state: The run's status document.
+        lost: The attempt has lost its script's state, so the driver must start another.
     """
 
     revision: int
@@ -457,6 +590,7 @@ class Directive:
     checkpoint_requested: bool
     finished: bool
     state: Annotated[RunDocument, SkipValidation]
+    lost: bool = False
 
 
 @message(121)

@@ -17,6 +17,7 @@ which handles pulls and pushes, and then read `slice`.
     rounds/             the outer step of DiLoCo
     vectors/            the vectors of solvers such as L-BFGS
     compression/        compressed pushes and pulls
+    reducer/            the sums of a script's gradients
     replication/        the replication of slices to their backups
 """
 
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
         SliceSnapshot,
         load_snapshot,
     )
+    from paramserver.shard.reducer.chunks import check_gathered
+    from paramserver.shard.reducer.service import Reducer
     from paramserver.shard.replication.replicator import ReplicationCounters, Replicator
     from paramserver.shard.rows.optimizers import warm_records
     from paramserver.shard.rows.partition import (

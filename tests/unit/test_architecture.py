@@ -42,6 +42,7 @@ SANS_IO = (
     "paramserver.shard.pinning",
     "paramserver.shard.jobs",
     "paramserver.shard.memory",
+    "paramserver.shard.reducer.chunks",
     "paramserver.shard.replication.rows",
     "paramserver.shard.rounds",
     "paramserver.shard.rows.requests",

@@ -129,7 +129,9 @@ def format_workers(run: RunDocument) -> str:
 def format_epoch(run: RunDocument) -> str:
     """Return the current epoch, as in "epoch 3/30", and the layer being pretrained if any."""
     total, layer = run["total_epochs"], run["pretraining"]
-    text = f"epoch {min(run['epochs'] + 1, total)}/{total}"
+    text = (
+        f"epoch {min(run['epochs'] + 1, total)}/{total}" if total else f"epoch {run['epochs'] + 1}"
+    )
     return text if layer is None else f"{text}, pretraining {layer}"
 
 
@@ -142,7 +144,7 @@ def format_metrics(source: RunDocument | EpochEnd) -> list[str]:
 def format_epoch_end(end: EpochEnd) -> str:
     """Return the summary line of a finished epoch."""
     head, tail = f"epoch {end['epoch']}/{end['total_epochs']}", f"{end['seconds']:,.1f} s"
-    metrics = format_metrics(end)
+    head, metrics = head.removesuffix("/0"), format_metrics(end)  # a script's total may be unknown
     if end["pretraining"] is not None:
         return f"{head}  pretraining {end['pretraining']}: {', '.join(metrics)}  {tail}"
     line = "  ".join([head, f"step {end['step']:,}", *metrics, tail])

@@ -208,7 +208,9 @@ class _Content:
             "percent": f"{min(100 * run['examples'] // max(total, 1), 100):3d}%",
             "step": f"step {run['steps']:,}",
         }
-        speed = run["samples_per_second"]
+        if not total:  # a script's length may be unknown
+            del fields["percent"]
+        speed = run["samples_per_second"] if total else 0
         if self.result is not None:
             fields["time"] = _format_duration(self.result.seconds)
         elif is_training(run) and speed > 0:
@@ -218,10 +220,11 @@ class _Content:
     def _metric_lines(self, run: RunDocument, width: int) -> Iterator[Text]:
         """Yield the metrics and statistics, wrapped to `width` columns."""
         validated = run["validation"]["last"]
+        first = [*validated["metrics"].items()][:1] if validated else []
         staleness = Text(f"staleness {run['staleness']['mean']:.1f}")
         fields = [
             *map(Text, format_metrics(run)),
-            *([Text(f"validation loss {validated['metrics']['loss']:.4f}")] if validated else []),
+            *(Text(f"validation {name} {value:.4f}") for name, value in first),
             Text(f"{run['samples_per_second']:,.0f} examples/s"),
             *([staleness] if run["consistency"] != "bsp" else []),
             _workers_text(run),

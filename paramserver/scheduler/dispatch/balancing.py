@@ -41,7 +41,7 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
     larger, smaller = [each + 1] * rest, [each] * (workers - rest)
     counts = smaller + larger if each else larger + smaller
     # Equal shares are preferred, because measurements are noisy, and they tend to need fewer subtrees.
-    equal = Shares(counts, _makespan(speeds, counts, examples))
+    equal = Shares(counts, makespan(speeds, counts, examples))
     # Some worker gets at least the largest equal share, so the search is needless for similar workers.
     if _is_close(equal.seconds, max(counts) * min(speeds).example * examples):
         return equal
@@ -52,7 +52,7 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
         end, index = ends[0]
         counts[index] += 1
         heapreplace(ends, (end + speeds[index].example * examples, index))
-    best = Shares(counts, _makespan(speeds, counts, examples))
+    best = Shares(counts, makespan(speeds, counts, examples))
     return equal if _is_close(equal.seconds, best.seconds) else best
 
 
@@ -82,7 +82,7 @@ def _is_close(seconds: float, best: float) -> bool:
     return seconds <= best * (1 + TOLERANCE) + TOLERANCE_SECONDS
 
 
-def _makespan(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> float:
+def makespan(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> float:
     """Predict the seconds of a BSP step, which lasts as long as its slowest worker needs.
 
     A worker pulls the weights once, and pushes about one subtree for each set bit in its count of

@@ -7,8 +7,8 @@ from typing import assert_never
 
 from paramserver.base import PeerId
 from paramserver.config import Phase
-from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
-from paramserver.scheduler.machine import assignment, controls, hints
+from paramserver.errors import NotReady, ParamserverError, Rejected, ShardFull, TryAgain, UserError
+from paramserver.scheduler.machine import assignment, controls, hints, scripts
 from paramserver.scheduler.machine.events import (
     Disconnected,
     EvalStatsReceived,
@@ -74,6 +74,8 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
             run.instructions.append(Respond(reply))
     except ParamserverError as error:
         run.instructions.append(Reject(error))
+    if run.spec.runs_script:
+        scripts.follow_workers(run, now)
     if run.needs_scheduling:
         run.needs_scheduling = False
         assignment.assign_tasks(run, tuple(run.idle), now)
@@ -167,8 +169,11 @@ def _tick(run: Run, now: float) -> None:
     evaluations = run.evaluations
     if evaluations.pending_best is not None and now - evaluations.pending_since > run.spec.timeout:
         run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
-    for peer, reason in run.workers.timed_out(now):
-        run.evict(peer, reason, now)
+    if run.spec.runs_script:
+        scripts.tick(run, now)
+    else:
+        for peer, reason in run.workers.timed_out(now):
+            run.evict(peer, reason, now)
     if (error := run.workers.no_workers_error(now)) is not None:
         run.fail(error, TryAgain.exit_code, now)
     assignment.reassign(run, now)
@@ -187,6 +192,8 @@ def _report(run: Run, report: Report, now: float) -> Answer | None:
     """
     peer = PeerId(report.worker, report.incarnation)
     workers = run.workers
+    if (report.replica is not None) != run.spec.runs_script:
+        raise Rejected(f"run {run.spec.name} needs another kind of worker than {peer.name}")
     worker = workers.active.get(peer)
     if worker is None:
         workers.raise_if_evicted(peer)
@@ -292,6 +299,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         run.range_done(worker, number, position, MetricSums(examples, sums, weight), now)
     for number, examples, sums, weight in report.evaluated:
         run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
+    if report.replica is not None:
+        scripts.record(run, worker, report.replica, now)
     if report.non_finite_error is not None:
         error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
         run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
@@ -352,6 +361,8 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
     """
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not started training")
+    if run.spec.runs_script:
+        return scripts.snapshot(run, request.committed)
     if run.in_bsp and not run.halted:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
     run.step.record_committed(request.committed or 0)

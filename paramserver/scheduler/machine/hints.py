@@ -44,6 +44,8 @@ def record_hints(run: Run, now: float) -> None:
 def _unequal_speeds(run: Run, _: float) -> str | None:
     """Return a hint if another number of microbatches would suit the BSP workers' speeds better."""
     step, stride, count = run.step, run.stride, run.step.microbatches
+    if run.spec.runs_script and run.spec.elastic_microbatches:  # the plan follows the speeds itself
+        return None
     speeds = [w.speed for w in step.measured(run.workers) if w.speed is not None and w.speed.warm]
     if not 1 < len(speeds) <= count or step.number - step.first < MIN_STEPS:
         return None
@@ -63,8 +65,8 @@ def _faster_alone(run: Run, now: float) -> str | None:
     """Return a hint if the fastest worker would train faster without the others and their network."""
     spec, statistics, seconds = run.spec, run.statistics, run.seconds(now)
     workers, usage = run.workers.enabled, statistics.time_usage.workers
-    # What a solver or a sparse table costs on one host does not follow from the workers' compute time.
-    if spec.uses_solver or spec.table.rows:
+    # What a solver, a sparse table or a script costs alone does not follow from the compute time.
+    if spec.uses_solver or spec.table.rows or spec.runs_script:
         return None
     present = seconds - max(worker.seconds_at_join for worker in workers)
     if present < max(MIN_SECONDS, MIN_PAUSES * statistics.longest_pause):

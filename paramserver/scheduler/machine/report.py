@@ -48,6 +48,7 @@ def build_directive(run: Run, now: float) -> Directive:
         checkpoint_requested=requested > saved,
         finished=run.finished,
         state=describe(run, now),
+        lost=run.replicas.lost,
     )
 
 
@@ -79,7 +80,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "steps": statistics.steps,
         "examples": statistics.examples,
         "total_examples": statistics.total_examples,
-        "examples_per_epoch": run.spec.examples,
+        "examples_per_epoch": statistics.examples_per_epoch,
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
         "elapsed": now - run.journal.started,

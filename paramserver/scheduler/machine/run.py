@@ -22,6 +22,7 @@ from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.advice import learning_rate_setting
 from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
 from paramserver.scheduler.dispatch.ranges import RangeAssigner
+from paramserver.scheduler.dispatch.replicas import Replicas
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue
@@ -54,6 +55,7 @@ class Run:
         statistics: Counters, metrics and training time.
         step: Training progress in BSP.
         ranges: Training progress in SSP and ASP.
+        replicas: The plan of a script's workers.
         evaluations: Validation and test passes.
         early_stopping: Validation history and stopping criteria.
         checkpoints: The latest checkpoint that was requested, and the latest that was written.
@@ -83,6 +85,7 @@ class Run:
     statistics: Statistics
     step: BspSteps
     ranges: RangeAssigner
+    replicas: Replicas
     evaluations: Evaluations
     early_stopping: EarlyStopping
     checkpoints: Checkpoints
@@ -113,10 +116,12 @@ class Run:
         self.statistics = Statistics(spec=spec, last_step_at=now)
         self.step = BspSteps(spec, spec.table.microbatches)
         self.ranges = RangeAssigner(spec, StalenessBound(spec.staleness))
+        self.replicas = Replicas()
         self.evaluations = Evaluations()
         self.early_stopping = EarlyStopping(spec)
         self.checkpoints = Checkpoints()
         message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
+        message = "waiting for the script's workers" if spec.runs_script else message
         self.journal.record_phase(self.phase, message, now)
 
     def __repr__(self) -> str:
@@ -208,6 +213,8 @@ class Run:
 
     def advance_steps(self, now: float, pace: Worker | None = None) -> None:
         """Record the BSP steps that are complete, and assign further steps; see `BspSteps.extend`."""
+        if self.spec.runs_script:
+            return
         while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
             self.close_step(now)
         if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
@@ -308,6 +315,9 @@ class Run:
     def _continue_training(self, now: float) -> None:
         """Enter the training phase, or end training if the run is complete or stopping."""
         self.phase = Phase.TRAIN
+        if self.spec.runs_script:  # the script decides when it ends
+            self.reschedule()
+            return
         complete = self._is_complete and not self.spec.uses_solver
         if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
@@ -321,7 +331,7 @@ class Run:
         That is the case after the last epoch, or when the run is stopping and no worker has an
         assignment.
         """
-        if self.phase is not Phase.TRAIN or self.in_bsp:
+        if self.phase is not Phase.TRAIN or self.in_bsp or self.spec.runs_script:
             return
         stopped = self.stopped_because is not None and self.ranges.bound.min_step is None
         if self.statistics.epochs_done >= self.spec.epochs or stopped:
@@ -331,14 +341,14 @@ class Run:
         self.statistics.ended = now
         self.revision += 1
         if self.stop_reason is not None:
-            self._finish("stopped", now)
+            self.finish("stopped", now)
         # A solver's last trial point may be far worse than its best weights.
         elif self.spec.uses_solver or not self._fail_if_diverged(now, final=True):
             if self.spec.test_examples:
                 self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
                 self._evaluate("test", now)
             else:
-                self._finish("done", now)
+                self.finish("done", now)
 
     # Evaluation
 
@@ -370,7 +380,7 @@ class Run:
             self._record_validation(evaluation.number, total, now)
         else:
             self.statistics.test = total
-            self._finish("stopped" if self.stop_reason is not None else "done", now)
+            self.finish("stopped" if self.stop_reason is not None else "done", now)
 
     def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
         """Record a validation; if it is the best so far, wait for the driver to save the model."""
@@ -380,15 +390,9 @@ class Run:
         epochs = self._last_epoch
         self.statistics.count_validation(total)
         reason = self.early_stopping.record(epochs, self.statistics.steps, total)
-        self.journal.validations.append(
-            {
-                **self.journal.stamp(now),
-                "kind": "validation",
-                "epoch": epochs,
-                "step": self.statistics.steps,
-                "metrics": total.means(),
-                "best": self.early_stopping.is_best,
-            }
+        is_best = self.early_stopping.is_best
+        self.journal.record_validation(
+            epochs, self.statistics.steps, total.means(), now, best=is_best
         )
         if reason is not None and not self._is_complete and not self.solver_ended:
             self.early_stopping.reason = reason
@@ -410,7 +414,8 @@ class Run:
 
     # Termination
 
-    def _finish(self, status: str, now: float) -> None:
+    def finish(self, status: str, now: float) -> None:
+        """End the run with ``status``, unless it has already ended."""
         if self.finished:
             return
         if self.statistics.started is not None and self.statistics.ended is None:
@@ -425,7 +430,7 @@ class Run:
         """End the run with an error, unless it has already ended."""
         if not self.finished:
             self.error, self.exit_code = error, exit_code
-            self._finish("failed", now)
+            self.finish("failed", now)
 
     def stop(self, reason: str, now: float) -> None:
         """Stop the run gracefully: assign no new work and let work in progress finish."""
@@ -434,7 +439,7 @@ class Run:
         self.stop_reason = reason
         self.revision += 1
         if self.phase is Phase.INITIALIZE or not self.workers.enabled_count:
-            self._finish("stopped", now)
+            self.finish("stopped", now)
         self._end_if_drained(now)
 
     # Checkpoints
@@ -564,7 +569,7 @@ class Run:
         if self.initializer == peer:
             self.initializer = None
         if self.stop_reason is not None and not self.workers.enabled_count:
-            self._finish("stopped", now)
+            self.finish("stopped", now)
         elif self.in_bsp:
             self.advance_steps(now)  # steps may have been waiting for its metrics
         elif self.stopped_because is not None:

@@ -22,7 +22,7 @@ from paramserver.base import (
 )
 from paramserver.cluster import MapView, Member, has_exited
 from paramserver.cluster.messages import Probe
-from paramserver.errors import NotReady, ParamserverError, WrongAttempt
+from paramserver.errors import Evicted, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import (
     ConnectionPool,
     Handler,
@@ -57,9 +57,11 @@ from paramserver.scheduler.machine.instructions import (
 )
 from paramserver.scheduler.machine.report import build_directive, describe
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.scripts import plan_state
 from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,
+    AwaitPlan,
     AwaitSnapshot,
     AwaitStep,
     EvalStatsChunk,
@@ -337,7 +339,7 @@ class SchedulerService:
         entry = self._view.map.runs.get(self.spec.name)
         return entry.waits_for if entry is not None else None
 
-    def _check_worker(self, request: Request[WorkerRequest]) -> None:
+    def _check_worker(self, request: Request[WorkerRequest | AwaitPlan]) -> None:
         """Reject a request from a worker that is on another attempt of the run."""
         if request.attempt != self.spec.attempt:
             raise WrongAttempt(
@@ -388,6 +390,20 @@ class SchedulerService:
     def _worker_event(self, request: Request[Heartbeat | Leave]) -> HandlerResult:
         self._check_worker(request)
         return self._submit(request.message)
+
+    @handles(AwaitPlan)
+    async def _await_plan(self, request: Request[AwaitPlan]) -> Response:
+        query = request.message
+        self._check_worker(request)
+        peer = PeerId(query.worker, query.incarnation)
+        try:
+            await self._status_changes.until(
+                lambda: plan_state(self.run, peer).key != query.known, self._max_wait
+            )
+        except Evicted:
+            await self._once_committed(Ack())
+            raise
+        return await self._once_committed(plan_state(self.run, peer))
 
     @handles(WatchRun)
     async def _watch_run(self, request: Request[WatchRun]) -> Response:

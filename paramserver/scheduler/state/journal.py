@@ -20,6 +20,7 @@ from paramserver.scheduler.run_document import (
     EpochEnd,
     JournalEntry,
     JournalEvent,
+    Metrics,
     Notice,
     ValidationEnd,
     WorkerEventKind,
@@ -83,6 +84,21 @@ class Journal:
         """Record that the run entered `phase`."""
         self.notices.append(
             {**self.stamp(now), "kind": "phase", "message": message, "phase": phase.value}
+        )
+
+    def record_validation(
+        self, epoch: int, step: int, metrics: Metrics, now: float, *, best: bool
+    ) -> None:
+        """Record the result of a validation after `epoch` epochs and `step` steps."""
+        self.validations.append(
+            {
+                **self.stamp(now),
+                "kind": "validation",
+                "epoch": epoch,
+                "step": step,
+                "metrics": metrics,
+                "best": best,
+            }
         )
 
     def record_checkpoint(self, path: str | None, error: str | None, now: float) -> None:

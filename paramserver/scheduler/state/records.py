@@ -18,7 +18,7 @@ from paramserver.scheduler.state.serialization import Peer
 def _finite(metrics: Metrics) -> Metrics:
     """Return the loss, then the other metrics in name order, without those that are not finite."""
     others = {name: metrics[name] for name in sorted(metrics) if math.isfinite(metrics[name])}
-    return {"loss": metrics.get("loss", 0.0), **others}
+    return {"loss": metrics["loss"], **others} if "loss" in metrics else others
 
 
 NamedMetrics = Annotated[
@@ -71,8 +71,8 @@ class MetricSums:
 
     @property
     def mean_loss(self) -> float | None:
-        """Loss per unit of weight, or None if the weight is 0."""
-        return self.loss / self.divisor if self.divisor else None
+        """Loss per unit of weight, or None if the weight is 0 or a script has reported no loss."""
+        return self.loss / self.divisor if self.divisor and "loss" in self.by_name else None
 
     def means(self) -> Metrics:
         """Return the mean loss and the means of other finite metrics; empty if the weight is 0."""

@@ -89,6 +89,9 @@ class Totals:
         longest_pause: Longest interval between two updates, in seconds.
         reported_rate: If the workers choose the learning rate, the rate of the first parameter group in
             the last step.
+        epoch_examples: The examples that a script had trained on when its last epoch ended.
+        planned_steps: The step at which a script's current loops will end, if it is known.
+        planned_epochs: The epoch with which they will end, if it is known.
     """
 
     steps: Count = 0
@@ -105,6 +108,9 @@ class Totals:
     )
     longest_pause: Annotated[float, Field(ge=0)] = 0.0
     reported_rate: RateValue | None = None
+    epoch_examples: Count = 0
+    planned_steps: Count | None = None
+    planned_epochs: Count | None = None
 
 
 @dataclass(kw_only=True)
@@ -171,7 +177,16 @@ class Statistics(Totals):
 
     @property
     def total_examples(self) -> int:
-        """The number of examples after which training ends, at the current batch size."""
+        """The number of examples after which training ends, at the current batch size.
+
+        For a script it is an estimate, or 0 if the length of its loops is unknown.
+        """
+        if self.spec.runs_script:
+            if self.ended is not None and self.steps >= (self.planned_steps or 0):
+                return self.examples
+            if self.planned_steps and self.steps:
+                return self.examples * max(self.planned_steps, self.steps) // self.steps
+            return self.examples_per_epoch * (self.planned_epochs or 0) * bool(self.epochs_done)
         spec, size = self.spec, self.spec.examples
         if spec.max_steps is None or spec.diloco is not None:
             return size * (spec.epochs - 1) + spec.examples_in(spec.epochs - 1)
@@ -184,8 +199,19 @@ class Statistics(Totals):
 
     @property
     def total_epochs(self) -> int:
-        """The number of the epoch in which training ends."""
+        """The number of the epoch in which training ends; for a script, 0 if that is unknown."""
+        if self.spec.runs_script:
+            return max(self.planned_epochs, self.epochs_done) if self.planned_epochs else 0
         return -(-self.total_examples // self.spec.examples)
+
+    @property
+    def examples_per_epoch(self) -> int:
+        """The size of the training set; for a script, an estimate that is at least 1."""
+        if not self.spec.runs_script:
+            return self.spec.examples
+        if self.planned_steps and self.planned_epochs and self.steps:
+            return max(self.total_examples // self.planned_epochs, 1)
+        return max(self.epoch_examples // max(self.epochs_done, 1) or self.examples, 1)
 
     @property
     def pretrained(self) -> PretrainedLayer | None:

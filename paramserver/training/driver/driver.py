@@ -210,7 +210,7 @@ class Driver:
             ``result``, whose status is "failed" if the scheduler ended the run with an error.
 
         Raises:
-            SlicesLost: All replicas of some slice are gone.
+            SlicesLost: All replicas of some slice, or of a script's state, are gone.
             TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
             UserError: Another driver owns the run, or the cluster rejected its specification.
         """
@@ -418,6 +418,8 @@ class Driver:
                 self._check_tenure()
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {name} is still at an earlier attempt")
+                if directive.lost:
+                    raise SlicesLost(str(directive.state["error"]))
                 await saver.restore(initializing=directive.initializing)
                 if directive.save_best is not None:
                     await saver.save_best(directive.save_best)

@@ -2,7 +2,9 @@
 
 - `interface` has the values that a replica exchanges with its script, and the `StateStore`.
 - `role` joins a run from a peer. Start reading there.
-- `replica` follows the scheduler's plans, from boundary to boundary.
+- `replica` adopts plans and saves the script's state at its boundaries.
+- `session` follows the scheduler's plans and reports to it, and owns the replica's tasks.
+- `layout` divides a collective into chunks, and its parts among the workers.
 - `collective` sends one collective's arrays to the shards, and receives their totals.
 
 The protocol is described in docs/concepts/scripts.md.

@@ -15,7 +15,8 @@ class Total(NamedTuple):
     Attributes:
         arrays: The sum of each array over all parts, float32 [size], added in the order of the
             reduction tree. An entry may be None if no part had it. The caller must not modify
-            the arrays, and may read them only until it begins the next collective.
+            the arrays, and may read them only until it begins the next collective. In a worker that is
+            alone, they are the arrays that it has sent.
         parts: The bytes of each part, in order.
         workers: The note of each worker that took part, by name, with the main worker first.
     """

@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
-from paramserver.config import RunSpec
-from paramserver.errors import ParamserverError
-from paramserver.training.replica.collective import Collective
-from paramserver.training.replica.interface import StepSummary
+from paramserver.base import aligned
+from paramserver.config import MAX_RATE
+from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
+from paramserver.scheduler.messages import Outcome, ReplicaPlan, ScriptRecord
+from paramserver.shard.reducer.messages import MAX_PARTS
+from paramserver.training.replica.collective import END_LABEL, Call, Collective
+from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
+from paramserver.training.replica.layout import parts_of
+from paramserver.training.replica.session import Session, reportable
+
+log = logging.getLogger(__name__)
+
+
+class _Purpose(NamedTuple):
+    """Why a state is saved: for a plan's joiners, as a checkpoint, or before this worker ends."""
+
+    admitting: ReplicaPlan | None = None
+    checkpoint: bool = True
+    outcome: Outcome | None = None
 
 
 class Replica:
@@ -27,22 +45,40 @@ class Replica:
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
     """
 
-    spec: RunSpec
-    start: Path | None
+    def __init__(
+        self, session: Session, store: StateStore, plan: ReplicaPlan, start: Path | None
+    ) -> None:
+        self.spec, self.start = session.spec, start
+        self._session, self._store = session, store
+        self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
+        self._count = 0  # the collectives under the adopted plan
+        self._current: Collective | None = None
+        self._buffer = aligned(0)
+        self._logged: dict[str, float] = {}
+        self._purpose, self._leaving = _Purpose(), False
+        self._publishing: asyncio.Task[None] | None = None
+        self._checkpoint, self._retry_at = 0, 0.0  # the last requested checkpoint that was saved
+        session.generation, session.step = plan.generation, session.state.steps
+        session.observe()
+        self._was_main = session.is_main  # at the last boundary
+        session.changes.subscribe(self._follow)
 
     @property
     def is_main(self) -> bool:
         """True in one worker. The value changes only while the script awaits a coroutine."""
-        raise NotImplementedError
+        return self._session.acts_as_main
 
     @property
     def microbatches(self) -> int:
         """The number of microbatches per step. It is the same in all workers between two boundaries."""
-        raise NotImplementedError
+        return self._plan.microbatches
 
     def share(self, parts: int) -> Sequence[int]:
         """Return the parts that this worker would compute in a collective, for prefetching."""
-        raise NotImplementedError
+        plan = self._plan
+        return parts_of(
+            plan.members.index(self._session.me), plan.shares, self._session.live(plan), parts
+        )
 
     async def boundary(self, *, checkpoint: bool = False) -> bool:
         """Pass a place at which the script's state is complete. ``checkpoint`` asks for one now.
@@ -50,21 +86,104 @@ class Replica:
         Returns:
             True if the caller must now write the state to a new file, and pass that to `saved`.
         """
-        raise NotImplementedError
+        session = self._session
+        await session.until(lambda: True)
+        session.observe()
+        self._was_main = session.is_main
+        if self._leaving and not session.is_main:
+            await self._say_goodbye("left")
+        outcome: Outcome | None = "stopped" if session.state.stop else None
+        if session.is_main and (outcome := outcome or ("left" if self._leaving else None)):
+            return await self._ask_to_save(_Purpose(outcome=outcome))
+        admitting = self._adopt()
+        is_busy = self._publishing is not None or session.clock() < self._retry_at
+        is_due = session.state.checkpoint > self._checkpoint and not is_busy
+        if not session.is_main or not (admitting or checkpoint or is_due):
+            return False
+        return await self._ask_to_save(_Purpose(admitting, checkpoint or is_due))
+
+    def _adopt(self) -> ReplicaPlan | None:
+        """Adopt the plan that the workers have agreed on, and return it if it has new members."""
+        session, old = self._session, self._plan
+        plan = self._offered
+        if self._current is not None and self._current.offered.generation > plan.generation:
+            plan = self._current.offered
+        if len(session.live(old)) == 1:
+            plan = session.latest
+        if plan.generation == old.generation:
+            return None
+        self._plan = self._offered = plan
+        self._count, session.generation = 0, plan.generation
+        session.report_soon()
+        joins = any(plan.members[rank] not in old.members for rank in session.live(plan))
+        return plan if joins else None
+
+    async def _ask_to_save(self, purpose: _Purpose) -> bool:
+        await self._session.until(lambda: self._publishing is None)
+        self._purpose = purpose
+        return True
 
     async def end(self) -> None:
         """Wait until all workers have reached the script's end, and this one must save its state.
 
         The caller then calls `saved`, which raises. In all other workers, this method raises.
         """
-        raise NotImplementedError
+        session = self._session
+        collective = self.begin(END_LABEL, 1, (), b"main" if self._was_main else b"")
+        while not isinstance(result := await collective.next(), Total):
+            collective.finish([b""], 0)
+        await session.until(lambda: session.is_main or self._leaving)
+        session.observe()
+        if not session.is_main:
+            await self._say_goodbye("left")
+        # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
+        is_complete = any(result.workers.values())
+        await self._ask_to_save(_Purpose(outcome="done" if is_complete else "lost"))
 
     async def saved(self, file: Path) -> None:
         """Publish the state that `boundary` or `end` has asked for.
 
         The upload continues in the background, unless the worker is about to end.
         """
-        raise NotImplementedError
+        session, purpose = self._session, self._purpose
+        plan, outcome = purpose.admitting, purpose.outcome
+        generation = plan.generation if plan is not None else None
+        state = SavedState(file, session.step, generation, purpose.checkpoint, outcome == "done")
+        self._report_logged()
+        if purpose.checkpoint:
+            self._checkpoint = max(self._checkpoint, session.state.checkpoint)
+            session.add_record(ScriptRecord("saved", session.step))
+        self._publishing = session.spawn(self._publish(state, purpose))
+        if outcome is not None:
+            await session.until(lambda: self._publishing is None)
+            await self._say_goodbye(outcome)
+
+    async def _publish(self, state: SavedState, purpose: _Purpose) -> None:
+        session = self._session
+        await session.flush()  # the checkpoint and the joiners need the statistics up to this step
+        try:
+            await self._store.publish(state)
+        except ParamserverError as error:
+            if purpose.outcome is not None:
+                raise TryAgain(f"could not save the script's last state: {error}") from error
+            log.warning("could not upload the script's state: %s", error)
+            self._checkpoint, self._retry_at = 0, session.clock() + self.spec.timeout
+            session.report_soon(unpublished=purpose.admitting is not None)
+        else:
+            session.report_soon(published=purpose.admitting)
+        await session.flush()
+        self._publishing = None
+        session.changes.notify()
+
+    async def _say_goodbye(self, outcome: Outcome) -> None:
+        name, session = self.spec.name, self._session
+        reason: ParamserverError = RunEnded(f"run {name} is {outcome}", status=outcome)
+        if outcome == "left":
+            reason = RunEnded(f"{session.me.name} has left run {name}", status=outcome)
+        elif outcome == "lost":
+            reason = TryAgain(f"run {name} restarts to run the end of its script")
+        await session.say_goodbye(reason, outcome)
+        raise reason
 
     def begin(self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"") -> Collective:
         """Begin the next collective.
@@ -76,32 +195,65 @@ class Replica:
             sizes: The number of elements of each array, in about the order in which they are sent.
             note: This worker's entry in `Total.workers`.
         """
-        raise NotImplementedError
+        session, plan, previous = self._session, self._plan, self._current
+        if not 0 < parts <= MAX_PARTS:
+            raise UserError(f"{label}: the workers cannot share {parts:,} parts")
+        if previous is not None and previous.offered.generation > self._offered.generation:
+            self._offered = previous.offered
+        if (size := sum(sizes)) > self._buffer.size:
+            self._buffer = aligned(size)
+        # A joiner knows only the plan under which it starts, so the count restarts with each plan.
+        session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
+        call = Call(session.collective, label, parts, tuple(sizes), note)
+        self._current = Collective(session, plan, call, self._buffer, previous)
+        return self._current
+
+    def _follow(self) -> None:
+        if self._current is not None and self._session.error is None:
+            self._current.follow()
 
     def report_step(self, summary: StepSummary) -> None:
         """Report a step that has ended. All workers make the same reports."""
-        raise NotImplementedError
+        session, rate = self._session, summary.learning_rate
+        self._report_logged()
+        rate = float(rate) if rate is not None and 0 <= rate <= MAX_RATE else None
+        metrics = reportable(summary.metrics)
+        session.add_record(ScriptRecord("step", summary.step, 0, summary.examples, metrics, rate))
+        session.end_step(summary.step)
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report that ``epoch`` (from 1, over all loops) has ended."""
-        raise NotImplementedError
+        record = ScriptRecord("epoch", self._session.step, epoch, 0, reportable(metrics))
+        self._session.add_record(record)
 
     def report_metrics(self, metrics: Mapping[str, float]) -> None:
         """Report metrics that were logged outside a step, such as those of a validation."""
-        raise NotImplementedError
+        self._logged = reportable({**self._logged, **metrics})
+
+    def _report_logged(self) -> None:
+        """Report all metrics that were logged since the last step as one validation."""
+        if logged := self._logged:
+            self._session.add_record(ScriptRecord("validation", self._session.step, 0, 0, logged))
+            self._logged = {}
 
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
-        raise NotImplementedError
+        self._session.news["length"] = steps, epochs
 
     def leave(self) -> None:
         """Leave the run at the next boundary. The last replica saves a checkpoint first."""
-        raise NotImplementedError
+        self._leaving = True
+        self._session.changes.notify()
 
     async def fail(self, reason: str) -> None:
         """Tell the scheduler that the script has failed in this worker, which ends the replica."""
-        raise NotImplementedError
+        self._session.fail(UserError(reason))
+        await self.ended()
 
     async def ended(self) -> ParamserverError:
         """Wait until the replica has ended, even if its script is busy, and return the reason."""
-        raise NotImplementedError
+        try:
+            await self._session.until(lambda: False)
+        except ParamserverError as error:
+            return error
+        raise AssertionError("the session has not ended")

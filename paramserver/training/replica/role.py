@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import logging
+import time
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
+from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_and_wait
+from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
+from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.training.context import PeerContext
 from paramserver.training.replica.interface import StateStore
 from paramserver.training.replica.replica import Replica
+from paramserver.training.replica.session import Session
+from paramserver.training.worker.reporter import Reporter
+
+log = logging.getLogger(__name__)
 
 
 class ReplicaRole:
@@ -22,13 +35,44 @@ class ReplicaRole:
     def __init__(self, run: str) -> None:
         self.scope = WorkerScope(SCRIPT_TASK, run)
         self.device = ""
+        self._peer: PeerContext | None = None
+        self._session: Session | None = None
+        self._replica: Replica | None = None
+        self._joining = self._leaving = False
+        self._changes = Notifier()
 
     async def prepare(self) -> None:
         """Do nothing, because the script opens its own device."""
 
     async def run(self, peer: PeerContext) -> None:
         """Run until cancelled. Until `join` is called, tell the scheduler that a worker is starting."""
-        raise NotImplementedError
+        self._peer = peer
+        self._changes.notify()
+        try:
+            while True:
+                if not self._joining and (entry := self._entry(peer)) is not None:
+                    await self._announce(peer, entry)
+                await asyncio.sleep(POLL_INTERVAL)
+        finally:
+            if self._session is not None:
+                await self._session.close()
+
+    def _entry(self, peer: PeerContext) -> RunEntry | None:
+        return peer.view.map.run_for(peer.me.name, self.scope)
+
+    async def _announce(self, peer: PeerContext, entry: RunEntry) -> None:
+        """Send heartbeats to an attempt of the run until it ends or the script joins."""
+        if (spec := await peer.runs.spec(entry)) is None:
+            return
+        address = partial(peer.runs.address, spec.name)
+        reporter = Reporter(spec, peer.me, self.device, "", "", peer.pool, address)
+        reporter.activity = "starting its script"
+        heartbeats = asyncio.create_task(reporter.send_heartbeats())
+        try:
+            while not self._joining and peer.view.map.has_run(spec.name, spec.attempt):
+                await self._changes.until(lambda: self._joining, POLL_INTERVAL)
+        finally:
+            await cancel_and_wait(heartbeats)
 
     async def join(self, store: Callable[[RunSpec], StateStore]) -> Replica:
         """Wait for the run, join it, and fetch the state to start from. Call this once.
@@ -39,8 +83,68 @@ class ReplicaRole:
         Raises:
             RunEnded: The run has ended, or `leave` was called.
         """
-        raise NotImplementedError
+        while not await self._changes.until(lambda: self._peer is not None, POLL_INTERVAL):
+            pass
+        assert self._peer is not None
+        peer, backoff = self._peer, Backoff()
+        me, self._joining = peer.me, True
+        self._changes.notify()
+        while True:
+            spec = await self._next_attempt(peer)
+            session = self._session = Session(peer, spec, me, self.device)
+            try:
+                self._replica = await _start(session, store(spec))
+                return self._replica
+            except TryAgain as error:
+                log.info("joining run %s again: %s", spec.name, error)
+            await session.close()
+            await backoff.sleep()
+            me = PeerId(me.name, max(time.time_ns(), me.incarnation + 1))
+
+    async def _next_attempt(self, peer: PeerContext) -> RunSpec:
+        """Wait until the cluster allots this worker to an attempt of its run."""
+        name, limit, absent = str(self.scope.run), peer.config.cluster.recovery_timeout, 0.0
+        while not self._leaving:
+            if (entry := self._entry(peer)) and (spec := await peer.runs.spec(entry)):
+                return spec
+            is_known = name in peer.view.map.runs or peer.view.map.queued(name) is not None
+            if not await peer.maps.wait_for_newer(peer.view.map.revision, POLL_INTERVAL):
+                absent = 0.0 if is_known else absent + POLL_INTERVAL
+            if absent > limit:
+                raise RunEnded(
+                    f"the cluster has had no run {name} for {limit:g} s", status="failed"
+                )
+        raise RunEnded(f"{peer.me.name} has left run {name}", status="left")
 
     async def leave(self, seconds: float) -> None:
         """Make the replica leave at its next boundary, and wait for that for at most ``seconds``."""
-        raise NotImplementedError
+        self._leaving = True
+        if self._replica is not None:
+            self._replica.leave()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._replica.ended()
+        elif self._session is not None:
+            await self._session.close()
+
+
+async def _start(session: Session, store: StateStore) -> Replica:
+    """Wait until the scheduler lets a worker start, and fetch its state."""
+    await session.until(lambda: session.state.start)
+    plan = session.state.start
+    assert plan is not None
+    start: list[Path | None] = []
+
+    async def fetch() -> None:
+        is_founder = plan.generation == 1
+        try:
+            start.append(await store.fetch(None if is_founder else plan.generation))
+        except UserError as error:
+            session.fail(error)
+        except ParamserverError as error:
+            raise TryAgain(f"could not fetch the script's state: {error}") from error
+        session.changes.notify()
+
+    session.spawn(fetch())
+    await session.until(lambda: start)
+    return Replica(session, store, plan, start[0])

@@ -30,6 +30,7 @@ from paramserver.scheduler.messages import (
     PushCounts,
     RangeDone,
     RangeEvaluated,
+    ReplicaProgress,
     Report,
     RequestPull,
     Speed,
@@ -72,6 +73,7 @@ class PendingReport:
     fatal_error: str | None = None
     sync: SyncProgress | None = None
     full_shard: str | None = None
+    replica: ReplicaProgress | None = None
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
         """Record for the next report that the examples in ``done`` have been trained and pushed.

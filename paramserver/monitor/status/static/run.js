@@ -78,7 +78,8 @@ function renderNote(status, run, active, known) {
   } else if (!known) message = "No run is in progress.";
   else if (run.phase === "finished") message = outcome(run);
   else if (isNumber(run.total_epochs)) {
-    const where = `${count(Math.min(run.epochs + 1, run.total_epochs))} of ${count(run.total_epochs)}`;
+    const total = run.total_epochs;
+    const where = total > 0 ? `${count(Math.min(run.epochs + 1, total))} of ${count(total)}` : count(run.epochs + 1);
     const layer = run.pretraining ? `: pretraining ${text(run.pretraining)}` : "";
     message = active ? `Epoch ${where}${layer}` : `Its driver exited in epoch ${where}.`;
   }
@@ -108,7 +109,7 @@ function timeLeft(seconds) {
 
 function renderNumbers(run) {
   const rate = run.samples_per_second;
-  const ends = run.phase === "finished" || !(rate > 0);
+  const ends = run.phase === "finished" || !(rate > 0) || run.total_examples === 0;
   const left = ends ? null : Math.max((run.total_examples - run.examples) / rate, 0);
   const validated = map(map(run.validation).best);
   const workers = Object.keys(map(run.workers)).length;
@@ -125,7 +126,7 @@ function renderNumbers(run) {
   } else if (isNumber(map(validated.metrics).loss)) {
     entries.unshift(["Best validation", loss(validated.metrics.loss), `loss after epoch ${count(validated.epoch)}`]);
   } else {
-    entries.unshift(["Epochs", count(run.epochs), `of ${count(run.total_epochs)} done`]);
+    entries.unshift(["Epochs", count(run.epochs), run.total_epochs === 0 ? "done" : `of ${count(run.total_epochs)} done`]);
   }
   descriptionList("run-numbers", entries);
 }

@@ -1,0 +1,10 @@
+"""The reducer, which adds up the gradients of a script's workers and returns the totals.
+
+It keeps nothing durable: after any change of the run's chains, the workers send again what it needs.
+
+    messages   the requests of workers, and the placement of chunks on shards
+    chunks     the open sums and the last totals of one run; no I/O
+    service    the request handlers
+
+The protocol is described in docs/concepts/scripts.md.
+"""

@@ -1,0 +1,275 @@
+"""The open sums and the last totals that a reducer holds for one run. No I/O.
+
+A chunk *closes* when every member has checked in, and either all parts are covered or a member has
+restored the total. The members are the workers that every check-in lists as live. Two things follow:
+
+- No worker is left behind. Once a chunk of a collective has closed, every member has all totals of the
+  earlier collectives, so the reducer drops those, and the workers may overwrite theirs.
+- A total is never computed a second time while a member holds the first. For example, A receives a
+  total, and the reducer dies before B does. B sends its parts to the next reducer, and recomputes those
+  of a dead worker C with other dropout masks. That sum is never served, because the chunk also waits
+  for A, which checks in with the first total.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.base import Span
+from paramserver.config import parent
+from paramserver.errors import BadMessage, OutOfMemory, UserError
+from paramserver.rpc import size_class
+from paramserver.shard.dense.sums import HeldBody
+from paramserver.shard.memory import ArrayPool
+from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES, ChunkRef, frame
+
+Values = npt.NDArray[Any]
+"""A chunk's float32 elements, or its gathered bytes."""
+
+REQUEST_BYTES = 1024
+"""The memory that a stored request is assumed to take beside its body."""
+
+
+class Term(NamedTuple):
+    """A sum, which is None for zeros. If it has a ``body``, its values are in that request body."""
+
+    values: Values | None
+    body: HeldBody | None = None
+
+    def release(self) -> None:
+        """Give the request body back, if there is one."""
+        if self.body is not None:
+            self.body.release()
+
+
+class Addition(NamedTuple):
+    """Stores the sum of one or two ``operands`` in ``out``. The caller releases them afterwards."""
+
+    out: Values
+    operands: tuple[Term, ...]
+
+    def run(self) -> None:
+        """Do the arithmetic; any thread may call this. NaN and infinity pass through."""
+        first, *second = (term.values for term in self.operands if term.values is not None)
+        with np.errstate(all="ignore"):
+            if second:
+                np.add(first, second[0], out=self.out)
+            else:
+                self.out[:] = first
+
+
+@dataclass(eq=False, slots=True)
+class Chunk:
+    """One chunk of a collective.
+
+    Attributes:
+        size: The number of elements; 0 if the chunk gathers bytes.
+        parts: The number of parts; 0 until the first contribution.
+        sums: Disjoint subtrees with their sums, by first part.
+        members: The ranks that every check-in has listed; None until the first.
+        notes: The note of each rank that has checked in.
+        restored: The total that each rank has restored.
+        total: Set once the chunk has closed.
+        additions: The arithmetic that must run, in order, before the values may be read.
+        adding: True while the first of ``additions`` are running.
+        memory: The bytes that the chunk is charged for.
+    """
+
+    size: int
+    parts: int = 0
+    sums: dict[int, tuple[Span, Term]] = field(default_factory=dict)
+    members: set[int] | None = None
+    notes: dict[int, bytes] = field(default_factory=dict)
+    restored: dict[int, Term] = field(default_factory=dict)
+    total: Term | None = None
+    additions: list[Addition] = field(default_factory=list)
+    adding: bool = False
+    memory: int = 0
+
+    @property
+    def is_ready(self) -> bool:
+        """True if the total may be read."""
+        return self.total is not None and not self.additions
+
+    def covers(self, span: Span) -> bool:
+        """Return True if all parts of a subtree have arrived."""
+        return any(s.start <= span.start and span.stop <= s.stop for s, _ in self.sums.values())
+
+    def add(self, span: Span, new: Term, spare: Values | None, *, may_borrow: bool) -> None:
+        """Store the sum of a subtree that is not covered, in place of any sums of parts of it.
+
+        A sum is only ever added to its sibling in the reduction tree, which fixes the order of the
+        additions. ``spare`` receives the result if that cannot stay where it is. It may stay in a
+        request body only if ``may_borrow``.
+        """
+        for start in [start for start in self.sums if span.start <= start < span.stop]:
+            self.sums.pop(start)[1].release()
+        while len(span) < self.parts:
+            above = parent(span, self.parts)
+            is_left = above.start == span.start
+            sibling = self.sums.get(span.stop if is_left else above.start)
+            if sibling is None or len(sibling[0]) + len(span) < len(above):
+                break
+            del self.sums[sibling[0].start]
+            left, right = (new, sibling[1]) if is_left else (sibling[1], new)
+            span, new = above, self._combine(left, right, spare)
+        keeps_body = may_borrow and len(span) < self.parts
+        self.sums[span.start] = span, new if keeps_body else self.own(new, spare)
+
+    def _combine(self, left: Term, right: Term, spare: Values | None) -> Term:
+        if left.values is None or right.values is None:
+            return right if left.values is None else left
+        if spare is None:
+            return Term(np.concatenate((left.values, right.values)))
+        out = left.values if left.body is None else right.values if right.body is None else spare
+        self.additions.append(Addition(out, (left, right)))
+        return Term(out)
+
+    def own(self, term: Term, spare: Values | None) -> Term:
+        """Return ``term``, or its copy in ``spare`` if it is in a request body."""
+        if term.body is None or spare is None:
+            return term
+        self.additions.append(Addition(spare, (term,)))
+        return Term(spare)
+
+    def close(self) -> bool:
+        """Close the chunk if that is possible now; return True if it was."""
+        if self.total is not None or not self.members or not self.members <= self.notes.keys():
+            return False
+        members = sorted(self.members)
+        # An evicted worker may hold an older total, which the members have since replaced.
+        if holders := [rank for rank in members if rank in self.restored]:
+            self.total = self.restored[holders[0]]
+        elif self.parts and self.covers(Span(0, self.parts)):
+            self.total = self.sums[0][1]
+            if not self.size:
+                notes = np.frombuffer(frame(self.notes[rank] for rank in members), np.uint8)
+                self.total = self._combine(self.total, Term(notes), None)
+        else:
+            return False
+        self.clear()
+        return True
+
+    def clear(self) -> None:
+        """Free everything but the total."""
+        for _, term in self.sums.values():
+            term.release()
+        self.sums, self.notes, self.restored = {}, {}, {}
+
+    def measure(self) -> int:
+        """Return the bytes that the chunk holds."""
+        terms = [*(term for _, term in self.sums.values()), *self.restored.values()]
+        terms += [self.total] if self.total is not None else []
+        held = sum([term.values.nbytes for term in terms if term.values is not None])
+        requests = 1 + len(terms) + len(self.notes)
+        return held + sum(map(len, self.notes.values())) + REQUEST_BYTES * requests
+
+
+class Reduction:
+    """A reducer's chunks of one run, under one chain version.
+
+    Args:
+        limit: The most bytes that the chunks may hold.
+
+    Attributes:
+        oldest: The newest collective of which a chunk has closed. All earlier ones are dropped.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.oldest = 0
+        self._limit, self._memory = limit, 0
+        self._chunks: dict[tuple[int, int, int], Chunk] = {}
+        self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
+        self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
+
+    def chunk(self, ref: ChunkRef, arriving: int) -> Chunk | None:
+        """Return the chunk for a request with ``arriving`` bytes, or None if it has been dropped.
+
+        Raises:
+            BadMessage: Another request gave the chunk a different size.
+            OutOfMemory: The request does not fit.
+        """
+        if ref.collective < self.oldest:
+            return None
+        chunk = self._chunks.get(key := (ref.collective, ref.signature, ref.number))
+        chunk = chunk or Chunk(ref.size)
+        if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
+            raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")
+        if chunk.total is None and self._memory + arriving > self._limit:
+            raise OutOfMemory(
+                f"a shard needs more than {self._limit:,} bytes to add the gradients: raise "
+                "cluster.shard_memory, or start another shard"
+            )
+        self._chunks[key] = chunk
+        return chunk
+
+    def contribute(self, chunk: Chunk, span: Span, parts: int, term: Term) -> None:
+        """Add a subtree's sum to an open chunk, unless it is a duplicate.
+
+        Raises:
+            BadMessage: Another request had a different number of parts.
+            OutOfMemory: The allocation failed; nothing has changed.
+        """
+        if chunk.parts not in (0, parts):
+            raise BadMessage(f"the collective has {chunk.parts} parts, not {parts}")
+        if not chunk.covers(span):
+            spare, chunk.parts = self._spare(chunk), parts
+            may_borrow = term.body is None or not term.body.bodies.over_limit
+            if term.body is not None:
+                term.body.acquire()
+            chunk.add(span, term, spare, may_borrow=may_borrow)
+
+    def restore(self, chunk: Chunk, rank: int, total: Term) -> None:
+        """Record the total that a worker holds. The caller then checks that worker in."""
+        spare = self._spare(chunk)
+        if total.body is not None:
+            total.body.acquire()
+        chunk.restored[rank] = chunk.own(total, spare)
+
+    def _spare(self, chunk: Chunk) -> Values | None:
+        size = chunk.size  # few size classes keep the pool small, whatever the collectives' sizes
+        return self._pool.empty(size_class(4 * size) // 4)[:size] if size else None
+
+    @staticmethod
+    def check_in(chunk: Chunk, rank: int, live: list[int], note: bytes) -> None:
+        """Record that a worker has reached an open chunk."""
+        chunk.notes[rank] = note
+        chunk.members = set(live) if chunk.members is None else chunk.members.intersection(live)
+
+    def record_label(self, ref: ChunkRef, rank: int, label: str) -> None:
+        """Remember which collective a worker has begun, for `main_label`."""
+        self._labels[ref.collective, rank] = ref.signature, label
+
+    def main_label(self, ref: ChunkRef, main: int) -> str | None:
+        """Return the label of rank ``main`` if it has begun another collective under this number."""
+        signature, label = self._labels.get((ref.collective, main), (ref.signature, ""))
+        return label if signature != ref.signature else None
+
+    def settle(self, ref: ChunkRef, chunk: Chunk) -> None:
+        """Close a chunk that a request has changed, if possible, and drop what that makes obsolete."""
+        if chunk.close() and ref.collective > self.oldest:
+            self.drop_before(ref.collective)
+        memory = chunk.measure()
+        self._memory, chunk.memory = self._memory + memory - chunk.memory, memory
+
+    def drop_before(self, collective: int) -> None:
+        """Forget all earlier collectives."""
+        self.oldest = collective
+        self._labels = {key: one for key, one in self._labels.items() if key[0] >= collective}
+        for key in [key for key in self._chunks if key[0] < collective]:
+            chunk = self._chunks.pop(key)
+            chunk.clear()
+            self._memory -= chunk.memory
+
+
+def check_gathered(size: int) -> None:
+    """Raise `UserError` if a collective's parts and notes have too many bytes."""
+    if size > MAX_GATHERED_BYTES:
+        raise UserError(
+            f"the workers cannot share {size:,} bytes of outputs at once, only "
+            f"{MAX_GATHERED_BYTES:,}: return less from each batch, such as labels instead of logits"
+        )

@@ -1,0 +1,129 @@
+"""Messages between a script's workers and the reducers. Kinds 88 to 92.
+
+Workers are identified by their *rank*, which is their index in the plan under which a collective began.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from paramserver.cluster import ClusterMap, Member, TableEntry
+from paramserver.rpc import Count, RequestMessage, message
+
+MAX_CHUNK_SIZE = 1 << 19
+"""The most float32 elements in a chunk (2 MiB)."""
+MAX_GATHERED_BYTES = 64 << 20
+"""The most bytes of parts and notes in one collective."""
+MAX_INLINE_BYTES = 256 << 10
+"""The most gathered bytes that a reply carries in its metadata."""
+MAX_LABEL_CHARS = 500
+MAX_PARTS = 1 << 24
+_LENGTH = struct.Struct("<I")
+
+Rank = Annotated[int, Field(ge=0, lt=1 << 16)]
+Ranks = Annotated[list[Rank], Field(min_length=1, max_length=1 << 16)]
+
+
+class ChunkRef(NamedTuple):
+    """Identifies a chunk of a collective.
+
+    Attributes:
+        table: The run's table.
+        chain_version: The table's chain version in the sender's cluster map.
+        collective: The collective's number. Numbers increase, but have gaps.
+        signature: A hash of the collective's label, parts and sizes.
+        number: The chunk's position. Chunk 0 gathers bytes, and the others add float32 elements.
+        size: The number of elements; 0 in chunk 0.
+    """
+
+    table: str
+    chain_version: int
+    collective: Annotated[int, Field(ge=0)]
+    signature: int
+    number: Count
+    size: Annotated[int, Field(ge=0, le=MAX_CHUNK_SIZE)]
+
+
+@message(88)
+class Received:
+    """Reply to `Contribute` and `RestoreTotal`."""
+
+
+@message(89)
+class Contribute(RequestMessage[Received]):
+    """Add the subtree ``[start, stop)`` of a collective's ``parts`` to a chunk.
+
+    The body has the subtree's sum, or nothing for zeros. In chunk 0, it has the parts' bytes; see
+    `frame`.
+    """
+
+    chunk: ChunkRef
+    start: Count
+    stop: Count
+    parts: Annotated[int, Field(gt=0, le=MAX_PARTS)]
+
+
+@message(90)
+class ChunkTotal:
+    """Reply to `AwaitTotal`.
+
+    Attributes:
+        size: The total's bytes, which are 0 if no part had a body; None if the worker must ask again.
+            The total is the reply's body if the request has ``room`` for exactly this size.
+        inline: Otherwise the total, unless it exceeds `MAX_INLINE_BYTES`.
+        main_label: If set, the main worker has begun a different collective, with this label.
+    """
+
+    size: Annotated[int, Field(ge=0, le=MAX_GATHERED_BYTES)] | None
+    inline: bytes = b""
+    main_label: str | None = None
+
+
+@message(91)
+class AwaitTotal(RequestMessage[ChunkTotal]):
+    """Check a worker in at a chunk, and long-poll for its total. In chunk 0, the body is a note.
+
+    Attributes:
+        rank: The worker.
+        live: The ranks that it does not know to be evicted, in order. The first is the main worker.
+        room: The bytes of the buffer for the reply's body.
+        label: In chunk 0, a description of the collective for error messages.
+    """
+
+    chunk: ChunkRef
+    rank: Rank
+    live: Ranks
+    room: Count
+    label: Annotated[str, Field(max_length=MAX_LABEL_CHARS)] = ""
+
+
+@message(92)
+class RestoreTotal(RequestMessage[Received]):
+    """Check a worker in at a chunk whose total, the body, it got under an earlier chain version."""
+
+    chunk: ChunkRef
+    rank: Rank
+    live: Ranks
+
+
+def reducers(cluster_map: ClusterMap, entry: TableEntry) -> list[Member]:
+    """Return the primaries of a run's table. They take the chunks of each collective in turn."""
+    return [cluster_map.members[i] for i in dict.fromkeys(b.chain[0] for b in entry.blocks)]
+
+
+def frame(items: Iterable[bytes]) -> bytes:
+    """Join byte strings with their lengths. The concatenation of two results is again a result."""
+    return b"".join([piece for item in items for piece in (_LENGTH.pack(len(item)), item)])
+
+
+def unframe(data: bytes) -> list[bytes]:
+    """Return the byte strings that `frame` has joined."""
+    items, start = [], 0
+    while (first := start + _LENGTH.size) <= len(data):
+        start = first + _LENGTH.unpack_from(data, start)[0]
+        items.append(data[first:start])
+    return items

@@ -1,0 +1,203 @@
+"""The reducer's request handlers."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver.base import Notifier, PeerId, Span
+from paramserver.cluster import ClusterMap
+from paramserver.config import is_subtree
+from paramserver.errors import BadMessage, Evicted, Moved
+from paramserver.rpc import HandlerResult, Request, Response, handles, size_class
+from paramserver.shard.dense.sums import HeldBodies, HeldBody
+from paramserver.shard.reducer.chunks import Addition, Chunk, Reduction, Term, check_gathered
+from paramserver.shard.reducer.messages import (
+    MAX_INLINE_BYTES,
+    AwaitTotal,
+    ChunkRef,
+    ChunkTotal,
+    Contribute,
+    Received,
+    RestoreTotal,
+    reducers,
+)
+
+MAX_INLINE_SIZE = 1 << 18
+"""The most elements of a chunk that is added on the event loop (about 0.1 ms)."""
+
+
+class _Served(NamedTuple):
+    attempt: int
+    chain_version: int
+    reduction: Reduction
+
+
+class Reducer:
+    """Adds up the chunks of the runs of whose tables this peer is a primary.
+
+    Args:
+        me: This peer.
+        memory: The most bytes that one run's chunks may take.
+        wait: Long-poll timeout in seconds.
+    """
+
+    def __init__(self, me: PeerId, *, memory: int, wait: float) -> None:
+        self._me, self._memory, self._wait = me, memory, wait
+        self._served: dict[str, _Served] = {}
+        self._bodies = HeldBodies()
+        self._changes = Notifier()  # the topic is a chunk's number
+
+    def apply_map(self, cluster_map: ClusterMap) -> None:
+        """Start over with each table whose chain version has changed.
+
+        This is necessary even if the chunks stay here. This peer may have missed a version under which
+        another peer has computed their totals.
+        """
+        before, self._served = self._served, {}
+        for run in cluster_map.runs.values():
+            entry = cluster_map.tables.get(name := run.tables[0])
+            if entry is None or all(one.id != self._me for one in reducers(cluster_map, entry)):
+                continue
+            key = entry.attempt, entry.chain_version
+            is_same = name in before and before[name][:2] == key
+            self._served[name] = (
+                before.pop(name) if is_same else _Served(*key, Reduction(self._memory))
+            )
+        for served in before.values():
+            served.reduction.drop_before(1 << 64)
+        self._changes.notify()
+
+    def _reduction(self, request: Request[Contribute | AwaitTotal | RestoreTotal]) -> Reduction:
+        ref = request.message.chunk
+        served = self._served.get(ref.table)
+        if served is None or served[:2] != (request.attempt, ref.chain_version):
+            raise Moved(f"{self._me.name} has other chains for table {ref.table!r:.200}")
+        return served.reduction
+
+    def _term(self, request: Request[Contribute | RestoreTotal]) -> Term:
+        """Return a request's body, which the caller must release."""
+        body, size = request.body, request.message.chunk.size
+        if not body:
+            return Term(None)
+        if not size:
+            return Term(np.frombuffer(bytes(body), np.uint8))
+        if len(body) != 4 * size:
+            raise BadMessage(f"the body has {len(body)} bytes, expected {4 * size}")
+        held = HeldBody(self._bodies, size_class(len(body)), request.keep().release)
+        return Term(np.frombuffer(body, np.float32), held)
+
+    @handles(Contribute)
+    def _contribute(self, request: Request[Contribute]) -> Response:
+        message, reduction = request.message, self._reduction(request)
+        if not is_subtree(span := Span(message.start, message.stop), message.parts):
+            raise BadMessage(f"{span} is not a subtree of {message.parts} parts")
+        chunk = reduction.chunk(message.chunk, len(request.body))
+        if chunk is not None and chunk.total is None:
+            term = self._term(request)
+            try:
+                reduction.contribute(chunk, span, message.parts, term)
+            finally:
+                term.release()
+                self._settle(reduction, message.chunk, chunk)
+        return Response(Received())
+
+    @handles(RestoreTotal)
+    def _restore(self, request: Request[RestoreTotal]) -> Response:
+        message, reduction = request.message, self._reduction(request)
+        chunk = reduction.chunk(message.chunk, len(request.body))
+        if chunk is not None and chunk.total is None:
+            term = self._term(request)
+            try:
+                reduction.restore(chunk, message.rank, term)
+                reduction.check_in(chunk, message.rank, message.live, b"")
+            finally:
+                term.release()
+                self._settle(reduction, message.chunk, chunk)
+        return Response(Received())
+
+    @handles(AwaitTotal)
+    def _await_total(self, request: Request[AwaitTotal]) -> HandlerResult:
+        message, reduction = request.message, self._reduction(request)
+        ref, chunk = message.chunk, reduction.chunk(message.chunk, len(request.body))
+        if chunk is not None and chunk.total is None:
+            if not ref.number:
+                reduction.record_label(ref, message.rank, message.label)
+            reduction.check_in(chunk, message.rank, message.live, bytes(request.body))
+            self._settle(reduction, ref, chunk)
+            if not ref.number and message.rank == message.live[0]:
+                self._changes.notify("0")  # others may be waiting in a different collective
+        if chunk is None or chunk.is_ready:
+            return _reply(message, reduction, chunk)
+        return self._long_poll(request, reduction, chunk)
+
+    async def _long_poll(
+        self, request: Request[AwaitTotal], reduction: Reduction, chunk: Chunk
+    ) -> Response:
+        message, ref = request.message, request.message.chunk
+
+        def has_reply() -> bool:
+            self._reduction(request)
+            return chunk.is_ready or reduction.main_label(ref, message.live[0]) is not None
+
+        await self._changes.until(has_reply, self._wait, str(ref.number))
+        return _reply(message, reduction, chunk)
+
+    def _settle(self, reduction: Reduction, ref: ChunkRef, chunk: Chunk) -> None:
+        reduction.settle(ref, chunk)
+        self._add(chunk, str(ref.number))
+
+    def _add(self, chunk: Chunk, topic: str) -> None:
+        """Run a chunk's additions in order, on a thread if they are large, and announce its total."""
+        if chunk.adding:
+            return
+        if batch := chunk.additions[:]:
+            chunk.adding = True
+            if chunk.size > MAX_INLINE_SIZE:
+                running = asyncio.get_running_loop().run_in_executor(None, _run, batch)
+                running.add_done_callback(partial(self._added, chunk, topic, len(batch)))
+            else:
+                _run(batch)
+                self._added(chunk, topic, len(batch))
+        elif chunk.is_ready:
+            self._changes.notify(topic)
+
+    def _added(
+        self, chunk: Chunk, topic: str, count: int, running: asyncio.Future[None] | None = None
+    ) -> None:
+        if running is not None:
+            running.result()
+        for addition in chunk.additions[:count]:
+            for operand in addition.operands:
+                operand.release()
+        del chunk.additions[:count]
+        chunk.adding = False
+        self._add(chunk, topic)
+
+
+def _run(additions: list[Addition]) -> None:
+    for addition in additions:
+        addition.run()
+
+
+def _reply(message: AwaitTotal, reduction: Reduction, chunk: Chunk | None) -> Response:
+    """Return the total if it is ready.
+
+    Raises:
+        Evicted: The other workers have gone on without this one.
+        UserError: The gathered bytes exceed their limit.
+    """
+    if chunk is None or (chunk.members is not None and message.rank not in chunk.members):
+        raise Evicted("this worker was evicted, and the others have continued without it")
+    if chunk.total is None or not chunk.is_ready:
+        return Response(ChunkTotal(None, b"", reduction.main_label(message.chunk, message.live[0])))
+    if (values := chunk.total.values) is None:
+        return Response(ChunkTotal(0))
+    check_gathered(values.nbytes)
+    if values.nbytes == message.room:
+        return Response(ChunkTotal(values.nbytes), [values.data.cast("B")])
+    inline = values.tobytes() if values.nbytes <= MAX_INLINE_BYTES else b""
+    return Response(ChunkTotal(values.nbytes, inline))

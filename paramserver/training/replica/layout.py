@@ -1,0 +1,93 @@
+"""How a collective is divided: its arrays into chunks, and its parts among the workers. No I/O.
+
+Every worker must get the same results, so these are pure functions of values that all workers share.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from itertools import accumulate, groupby, pairwise
+from typing import NamedTuple
+
+from paramserver.base import Span
+from paramserver.config import subtrees
+from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE
+
+CHUNK_OVERHEAD = 1 << 17
+"""The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
+
+
+class Layout(NamedTuple):
+    """The chunks of a collective's concatenated arrays. Chunk 0 gathers bytes, and so is empty.
+
+    Attributes:
+        arrays: The elements of each array.
+        chunks: The elements of each chunk.
+        pieces: For each chunk, the (array, start, stop) ranges of which it consists.
+        chunks_of: For each array, the chunks that hold a piece of it.
+    """
+
+    arrays: list[Span]
+    chunks: list[Span]
+    pieces: list[list[tuple[int, int, int]]]
+    chunks_of: list[range]
+
+
+@lru_cache(maxsize=16)
+def layout_of(sizes: tuple[int, ...]) -> Layout:
+    """Cut arrays of these sizes into chunks of equal size.
+
+    More chunks overlap the two directions better, and spread over more shards, but each costs two
+    requests. So their number grows with the square root of the size.
+    """
+    total = sum(sizes)
+    count = max(math.isqrt(total // CHUNK_OVERHEAD), -(-total // MAX_CHUNK_SIZE))
+    chunks = [Span(0, 0), *(Span(0, total).split(count) if total else ())]
+    arrays = [Span(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
+    stops = [chunk.stop for chunk in chunks]
+    pieces: list[list[tuple[int, int, int]]] = [[] for _ in chunks]
+    chunks_of = []
+    for index, array in enumerate(arrays):
+        first, last = bisect_right(stops, array.start), bisect_right(stops, array.stop - 1)
+        chunks_of.append(range(first, last + 1) if len(array) else range(0))
+        for number in chunks_of[-1]:
+            start, stop = max(chunks[number].start, array.start), min(stops[number], array.stop)
+            pieces[number].append((index, start - array.start, stop - array.start))
+    return Layout(arrays, chunks, pieces, chunks_of)
+
+
+def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:
+    """Return the parts that a worker computes: its own, and its share of those of evicted workers.
+
+    Args:
+        rank: The worker.
+        shares: The microbatches of each rank in the plan.
+        live: The ranks that have not been evicted, in order.
+        parts: The number of parts in the collective.
+    """
+    own = _deal(range(parts), shares)
+    if len(live) == len(shares):
+        return [*own[rank]]
+    orphans = sorted(part for other, theirs in own.items() if other not in live for part in theirs)
+    left = [shares[other] for other in live]
+    taken = _deal(orphans, left if any(left) else [1] * len(live))[live.index(rank)]
+    return sorted([*own[rank], *taken])
+
+
+def _deal(parts: Sequence[int], shares: Sequence[int]) -> dict[int, Sequence[int]]:
+    """Divide parts in proportion to shares. Large shares come first, which needs fewer subtrees."""
+    order, total = sorted(range(len(shares)), key=lambda rank: -shares[rank]), sum(shares)
+    ends = accumulate((shares[rank] for rank in order), initial=0)
+    edges = pairwise(-(-end * len(parts) // total) for end in ends)
+    return {rank: parts[start:stop] for rank, (start, stop) in zip(order, edges, strict=True)}
+
+
+def first_subtree(remaining: Iterable[int], parts: int) -> Span | None:
+    """Return the largest subtree that begins the ascending ``remaining`` parts, if there are any."""
+    for _, run in groupby(enumerate(remaining), key=lambda item: item[1] - item[0]):
+        numbers = [part for _, part in run]
+        return subtrees(Span(numbers[0], numbers[-1] + 1), parts)[0]
+    return None

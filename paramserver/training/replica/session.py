@@ -1,0 +1,314 @@
+"""A replica's link to the scheduler: the plans that it follows, and the progress that it reports."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any
+
+from paramserver.base import (
+    MIN_REPORT_INTERVAL,
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+    Backoff,
+    Notifier,
+    PeerId,
+    cancel_and_wait,
+    precise_clock,
+)
+from paramserver.config import MAX_METRICS, RunSpec
+from paramserver.errors import Evicted, ParamserverError, RunEnded, TryAgain, UserError
+from paramserver.scheduler.messages import (
+    MAX_RECORDS,
+    Activity,
+    AwaitPlan,
+    Outcome,
+    PlanState,
+    ReplicaPlan,
+    ReplicaProgress,
+    ScriptRecord,
+)
+from paramserver.training.context import PeerContext
+from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.speed import SpeedMeter
+
+log = logging.getLogger(__name__)
+
+MAX_UNREPORTED = 1 << 16
+"""The most records that a worker keeps. Beyond that, the run's statistics miss the oldest."""
+MAX_METRIC = 1e200
+"""The largest magnitude of a reported metric, so that the scheduler's sums stay finite."""
+
+
+class Session:
+    """One incarnation of a script's worker, with the tasks that it runs until it ends.
+
+    All workers keep the same records of the script's progress, but only the main worker sends them. Its
+    successor sends those that the scheduler has not confirmed, and the scheduler skips duplicates.
+
+    Attributes:
+        changes: Notified when the cluster map, ``state`` or ``error`` changes.
+        state: The scheduler's last word.
+        latest: The newest plan that this worker has heard of.
+        error: Why the session has ended.
+        acts_as_main: `is_main` as the script sees it; see `observe`.
+        generation: The generation of the plan that this worker has adopted.
+        collective: The number of the last collective that it has begun.
+        step: The steps that its script has taken.
+        failing: The time since which each request to a reducer has been failing, and its error.
+        records: The records that the scheduler may not have yet.
+        news: Fields of `ReplicaProgress` that only the next report carries.
+    """
+
+    def __init__(self, peer: PeerContext, spec: RunSpec, me: PeerId, device: str) -> None:
+        self.peer, self.spec, self.me = peer, spec, me
+        self.changes, self.clock, self.meter = Notifier(), precise_clock(), SpeedMeter()
+        self.state = PlanState()
+        self.latest = ReplicaPlan(0, [], [])
+        self.error: ParamserverError | None = None
+        self.acts_as_main = False
+        self.generation = self.collective = self.step = 0
+        self.failing: dict[object, tuple[float, str]] = {}
+        self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
+        self.news: dict[str, Any] = {}
+        address = partial(peer.runs.address, spec.name)
+        self._reporter = Reporter(spec, me, device, "", spec.data_fingerprint, peer.pool, address)
+        self._activity: Activity = "script"
+        self._since, self._longest = self.clock(), 0.0
+        self._examples, self._step_examples, self._step_seconds = 0, 0, 0.0
+        self._requested = self._flushed = 0
+        self._wakeup = Notifier()
+        self._goodbye: ParamserverError | None = None
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._unsubscribe = peer.view.changes.subscribe(self.changes.notify)
+        self.spawn(self._report())
+        self.spawn(self._follow_plans())
+
+    # The lifetime
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a task until the session ends. An error in the task ends the session."""
+        task = asyncio.create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._on_task_done)
+        if self.error is not None:
+            task.cancel()
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if isinstance(error, TRANSIENT_ERRORS):
+            self.end(TryAgain(f"lost contact with run {self.spec.name}: {error}"))
+        elif isinstance(error, ParamserverError):
+            self.end(error)
+        else:
+            log.error("a task of worker %s failed", self.me.name, exc_info=error)
+            self.end(ParamserverError(f"internal error in worker {self.me.name}: {error!r}"))
+
+    def end(self, error: ParamserverError) -> None:
+        """End the session, unless it has ended. From now on, `until` raises ``error``."""
+        if self.error is None:
+            is_expected = isinstance(error, Evicted) or isinstance(self._goodbye, UserError)
+            self.error = (self._goodbye if is_expected else None) or error.copy()
+            self._unsubscribe()
+            for task in self._tasks:
+                task.cancel()
+            self.changes.notify()
+
+    async def close(self) -> None:
+        """End the session, and wait for its tasks."""
+        self.end(RunEnded(f"{self.me.name} has left run {self.spec.name}", status="left"))
+        for task in [*self._tasks]:
+            await cancel_and_wait(task)
+
+    async def until(self, predicate: Callable[[], object]) -> None:
+        """Wait for a condition that changes with `changes`; raise `error` if the session ends.
+
+        The wait is bounded by the scheduler, which evicts the workers that delay others, and by
+        ``recovery_timeout``, after which failing requests end the session.
+        """
+        while not await self.changes.until(lambda: bool(self.error or predicate()), POLL_INTERVAL):
+            pass
+        if self.error is not None:
+            raise self.error.copy()
+
+    # Plans
+
+    @property
+    def is_main(self) -> bool:
+        """True if this worker is the first member of the latest plan."""
+        return self.latest.members[:1] == [self.me]
+
+    def observe(self) -> None:
+        """Let the script see whether this worker is the main worker now."""
+        self.acts_as_main = self.is_main
+
+    def live(self, plan: ReplicaPlan) -> list[int]:
+        """Return the ranks in ``plan`` that this worker does not know to be evicted."""
+        members = set(self.latest.members)
+        return [rank for rank, peer in enumerate(plan.members) if peer in members]
+
+    def learn(self, plan: ReplicaPlan) -> None:
+        """Take note of a plan from the scheduler or from another worker, and notify `changes`."""
+        if plan.generation > self.latest.generation:
+            if self.generation and self.me not in plan.members:
+                self.end(Evicted(f"{self.me.name} was evicted from run {self.spec.name}"))
+                return
+            self.latest = plan
+            self._wakeup.notify()
+        self.changes.notify()
+
+    async def _follow_plans(self) -> None:
+        peer, spec, backoff = self.peer, self.spec, Backoff()
+        while peer.view.map.has_run(spec.name, spec.attempt):
+            try:
+                state = await peer.pool.request(
+                    peer.runs.address(spec.name),
+                    AwaitPlan(spec.name, *self.me, self.state.key),
+                    timeout=spec.timeout,
+                    attempt=spec.attempt,
+                )
+            except TRANSIENT_ERRORS:  # the reports give up if this lasts
+                await peer.maps.wait_for_newer(peer.view.map.revision, backoff.next())
+                continue
+            backoff.reset()
+            if state.status == "lost":
+                break
+            if state.status != "running":
+                text = state.error or f"run {spec.name} is {state.status}"
+                raise RunEnded(text, status=state.status)
+            self.state = state
+            while self.records and self.records[0].step < state.steps:
+                self.records.popleft()
+            self.learn(state.plan or self.latest)
+        raise TryAgain(f"attempt {spec.attempt} of run {spec.name} has ended")
+
+    # Progress
+
+    def set_activity(self, activity: Activity, examples: int = 0) -> None:
+        """Record what the script does from now on, and the ``examples`` that it has just computed."""
+        if activity == self._activity:
+            return
+        now, pending = self.clock(), self._reporter.pending
+        seconds, before = now - self._since, self._activity
+        self._activity, self._since = activity, now
+        if before == "computing":
+            pending.record_time(compute=seconds)
+            self._longest = max(self._longest, seconds)
+            self._step_seconds += seconds if examples else 0.0
+            self._step_examples += examples
+        elif before == "waiting":
+            if self._step_examples and activity == "script":
+                self.meter.record_transfer(seconds, now)
+            network = min(seconds, self.meter.transfer)
+            pending.record_time(network=network, waiting=seconds - network)
+
+    def end_step(self, step: int) -> None:
+        """Record the end of a step. Its collectives may differ in cost, so they form one sample."""
+        self.step, now = step + 1, self.clock()
+        self.meter.start_microbatch(self._step_examples, 0, now - self._step_seconds)
+        self.meter.end_microbatch(now, typical=True)
+        self._examples += self._step_examples
+        self._step_examples, self._step_seconds = 0, 0.0
+
+    def add_record(self, record: ScriptRecord) -> None:
+        """Keep a record for the scheduler."""
+        self.records.append(record)
+        if len(self.records) == 1:
+            self._wakeup.notify()
+
+    def report_soon(self, **news: Any) -> int:
+        """Send a report without delay, with these fields of `ReplicaProgress`."""
+        self.news |= news
+        self._requested += 1
+        self._wakeup.notify()
+        return self._requested
+
+    async def flush(self) -> None:
+        """Wait until the scheduler has everything that this worker has to report."""
+        request = self.report_soon()
+        await self.until(lambda: self._flushed >= request)
+
+    async def say_goodbye(
+        self, reason: ParamserverError, outcome: Outcome | None = None, error: str | None = None
+    ) -> None:
+        """Report the ``outcome`` of this worker's part, or its script's ``error``; then end."""
+        if outcome in (None, "left"):  # the scheduler responds by evicting this worker
+            self._goodbye = reason
+        await self.flush()
+        if error is not None:
+            error = " ".join(error.split()).encode(errors="replace").decode()[:MAX_ERROR_CHARS]
+        self._reporter.pending.fatal_error = error
+        self.news["outcome"] = outcome
+        await self.flush()
+        self.end(reason)
+
+    def fail(self, error: ParamserverError) -> None:
+        """Tell the scheduler that this worker cannot continue, and then end with ``error``."""
+        if self._goodbye is None:
+            self._goodbye = error
+            self.spawn(self.say_goodbye(error, error=str(error)))
+
+    def _has_records(self) -> bool:
+        return self.is_main and bool(self.records)
+
+    async def _report(self) -> None:
+        """Report until cancelled. The reports also serve as heartbeats."""
+        interval = self.spec.heartbeat_interval
+        backoff = Backoff(min(MIN_RETRY_DELAY, interval), interval)
+        while True:
+            requested = self._requested
+            self._reporter.pending.replica = self._progress()
+            is_complete = not self._has_records()
+            if await self._reporter.report_in_background() is None:
+                await backoff.sleep()
+                continue
+            backoff.reset()
+            if is_complete:
+                self._flushed = requested
+                self.changes.notify()
+                pause = min(MIN_REPORT_INTERVAL, interval)
+                await self._wakeup.until(lambda: self._requested > self._flushed, pause)
+                await self._wakeup.until(
+                    lambda: self._requested > self._flushed or self._has_records(), interval - pause
+                )
+
+    def _progress(self) -> ReplicaProgress:
+        now, news, self.news = self.clock(), self.news, {}
+        count = min(len(self.records), MAX_RECORDS) if self.is_main else 0
+        since, self._reporter.pending.transient_error = min(
+            self.failing.values(), default=(now, None)
+        )
+        driver = self.spec.driver and self.peer.coordinator.members.current.get(self.spec.driver[0])
+        host = self.peer.address.rpartition(":")[0]
+        return ReplicaProgress(
+            generation=self.generation,
+            collective=self.collective,
+            step=self.step,
+            examples=self._examples,
+            activity=self._activity,
+            seconds=max(now - self._since, 0.0),
+            longest=self._longest,
+            failing=max(now - since, 0.0),
+            near_driver=driver.address.rpartition(":")[0] == host if driver else False,
+            speed=self.meter.pop_speed(),
+            records=[self.records.popleft() for _ in range(count)],
+            **news,
+        )
+
+
+def reportable(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return the first `MAX_METRICS` finite metrics, the loss first, under names that a run accepts."""
+    valid: dict[str, float] = {}
+    for name in sorted(metrics, key=lambda name: name != "loss"):
+        value, safe = float(metrics[name]), re.sub(r"[^A-Za-z0-9_./-]", "_", name)
+        if len(valid) < MAX_METRICS and math.fabs(value) <= MAX_METRIC:
+            valid[(safe if safe[:1].isalpha() else f"metric_{safe}")[:40]] = value
+    return valid
