@@ -1,55 +1,61 @@
-"""Loads the batches that a run assigns, with the settings of the script's ``DataLoader``."""
+"""Loads only this worker's microbatches from a ``DataLoader`` over a map-style dataset.
+
+Every worker iterates over the loader's batch sampler, which is cheap. An inner ``DataLoader`` with the
+script's settings then loads and collates the indices of each microbatch. It seeds the global generators
+first, so a microbatch is the same whichever worker or process loads it.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import warnings
+import weakref
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
-from itertools import chain
+from itertools import islice
 from typing import Any
 
-import numpy.typing as npt
 import torch
-from torch.utils import data
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from nodes.frameworks.description import DataInfo
-from nodes.frameworks.worker.probes import probe_dataset
-from nodes.frameworks.worker.sampling import Batch, Sampler, seed_python_and_numpy
-from paramserver.errors import UserError
+from nodes.frameworks import data
+from nodes.frameworks.data import Examples, Part, Predict, Probe, Source
+from nodes.frameworks.state import Framework, Generators
 
-Key = tuple[list[int], int] | None
-"""The dataset indices and the seed of a batch to load. None tells a loader process to load nothing."""
+PROBED_EXAMPLES = 32
+"""A small batch is probed repeatedly, until so many examples have had the chance to differ."""
 
-
-def seed_globally(seed: int, *, accelerator: bool = False) -> None:
-    """Seed the global generators of Python, NumPy and PyTorch."""
-    seed_python_and_numpy(seed)
-    if accelerator:
-        torch.manual_seed(seed)
-    else:  # 100 times as fast
-        torch.default_generator.manual_seed(seed)
+_Request = tuple["_Indices", Part, int]
+"""A batch, the part of it to load, and how often to load that part."""
 
 
-class _Batches:
-    """A dataset whose items are whole batches.
+def open_source(
+    loader: Any, framework: Framework, generators: Generators, predict: Predict
+) -> Source:
+    """Begin a pass over a ``DataLoader`` or any other iterable; see `data.open_source`."""
+    plain = getattr(type(loader), "__iter__", None) is DataLoader.__iter__
+    if not plain or isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
+        return data.open_source(loader, framework, generators, predict)
+    data.check_data(loader)
+    return _Sampled(loader, framework, generators, predict)
 
-    Loading an item first seeds the random generators, so a batch is the same whichever process loads
-    it.
-    """
 
-    def __init__(self, dataset: Any, collate: Any) -> None:
-        self.dataset, self._collate = dataset, collate
+class _Microbatches:
+    """A dataset that maps indices, a seed and a count to so many copies of a microbatch."""
 
-    def __getitem__(self, key: Key) -> Any:
-        if key is None:
-            return None
-        indices, seed = key
-        seed_globally(seed)
-        if getattr(self.dataset, "__getitems__", None):
-            return self._collate(self.dataset.__getitems__(indices))
-        return self._collate([self.dataset[index] for index in indices])
+    def __init__(self, loader: Any, generators: Generators) -> None:
+        self.dataset, self._collate = loader.dataset, loader.collate_fn
+        self._generators = generators
+
+    def __getitem__(self, key: tuple[Any, int, int]) -> list[Any]:
+        return [self._load(*key[:2]) for _ in range(key[2])]
+
+    def _load(self, indices: Any, seed: int) -> Any:
+        with self._generators.seeded(seed):
+            if getattr(self.dataset, "__getitems__", None):
+                return self._collate(self.dataset.__getitems__(indices))
+            return self._collate([self.dataset[index] for index in indices])
 
 
 def _identity(batch: Any) -> Any:
@@ -57,137 +63,176 @@ def _identity(batch: Any) -> Any:
 
 
 def _initialize_worker(user_function: Any, worker: int) -> None:
-    info = data.get_worker_info()
+    info: Any = get_worker_info()
     object.__setattr__(info, "dataset", info.dataset.dataset)  # the script expects its own dataset
     if user_function is not None:
         user_function(worker)
 
 
-class BatchLoader:
-    """Loads any requested batch of a ``DataLoader``'s dataset.
+def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tuple[Any, int, int]]:
+    """Yield the key of the next wanted request, or an empty key, since a sampler cannot pause."""
+    while True:
+        sent.append(request := wanted.popleft() if wanted else None)
+        if request is None:
+            yield (), 0, 0
+        else:
+            batch, part, times = request
+            yield batch.indices[part.start : part.stop], part.seed, times
 
-    If the loader has ``num_workers``, its processes prefetch the batches that are predicted to come
-    next.
+
+class _Prefetcher:
+    """Loads microbatches in any order, and is fast if that order was predicted.
 
     Args:
-        loader: The script's loader. Its sampler is replaced, and its other settings apply.
-        what: The name by which error messages refer to the loader.
-        training: False to visit every example in order, whatever the loader says.
-
-    Attributes:
-        info: The dataset and its batching.
-
-    Raises:
-        UserError: The loader does not visit each example of a map-style dataset once per epoch.
+        loader: The script's loader.
+        generators: The global generators.
+        base: The generator from which the processes' base seed is drawn.
     """
 
-    def __init__(self, loader: Any, what: str, *, training: bool) -> None:
-        _check(loader, what)
-        self._loader, dataset = loader, loader.dataset
-        self._batches = _Batches(dataset, loader.collate_fn)
-        self._iterator: Iterator[Any] | None = None
-        self._predicted: Iterator[tuple[Batch, Key]] = iter(())
-        self._queued: deque[Batch | None] = deque()
-
-        def example(index: int) -> object:
-            return _Batches(dataset, _identity)[[index], index]
-
-        self.info = DataInfo(
-            length=len(dataset),
-            batch_size=loader.batch_size,
-            shuffle=training and isinstance(loader.sampler, data.RandomSampler),
-            drop_last=training and loader.drop_last,
-        )
-        if loader.num_workers:
-            # The processes start now, so that they inherit neither a socket that the peer opens later
-            # nor a file that probing the dataset opens.
-            with warnings.catch_warnings():  # the script's own loader has given this warning
-                warnings.filterwarnings("ignore", "This DataLoader will create")
-                self._iterator = iter(self._prefetching_loader())
-        # If worker_init_fn is what opens the data, this process cannot load examples to probe them.
-        if loader.worker_init_fn is None or not loader.num_workers:
-            probes = probe_dataset(len(dataset), example, _to_array)
-            self.info = self.info.model_copy(update={"probes": probes})
-
-    def _prefetching_loader(self) -> Any:
-        loader = self._loader
-        return data.DataLoader(
-            self._batches,
-            batch_size=None,
-            sampler=self._keys(),
-            num_workers=loader.num_workers,
-            collate_fn=_identity,
-            pin_memory=loader.pin_memory,
-            timeout=loader.timeout,
-            worker_init_fn=partial(_initialize_worker, loader.worker_init_fn),
-            multiprocessing_context=loader.multiprocessing_context,
-            generator=torch.Generator(),
-            prefetch_factor=loader.prefetch_factor,
-        )
-
-    def _keys(self) -> Iterator[Key]:
-        while True:
-            batch, key = next(self._predicted, (None, None))
-            self._queued.append(batch)
-            yield key
-
-    def load(self, sampler: Sampler, batch: Batch, following: Iterator[Batch]) -> Any:
-        """Load and collate ``batch``.
-
-        ``following`` yields the batches that later calls will likely request.
-        """
-        if self._iterator is None:
-            return self._batches[sampler.indices(batch), batch.seed]
-        if self._queued[0] != batch:
-            self._predicted = (
-                (one, (sampler.indices(one), one.seed)) for one in chain([batch], following)
+    def __init__(self, loader: Any, generators: Generators, base: torch.Generator) -> None:
+        self._wanted: deque[_Request] = deque()
+        self._sent: deque[_Request | None] = deque()
+        self._ready: dict[_Request | None, Any] = {}
+        with warnings.catch_warnings():  # the script's own loader has given this warning
+            warnings.filterwarnings("ignore", "This DataLoader will create")
+            inner: Any = DataLoader(
+                _Microbatches(loader, generators),  # type: ignore[arg-type]
+                batch_size=None,
+                sampler=_keys(self._wanted, self._sent),
+                num_workers=loader.num_workers,
+                collate_fn=_identity,
+                pin_memory=loader.pin_memory,
+                timeout=loader.timeout,
+                worker_init_fn=partial(_initialize_worker, loader.worker_init_fn),
+                multiprocessing_context=loader.multiprocessing_context,
+                generator=base,
+                prefetch_factor=loader.prefetch_factor,
             )
-            for _ in range(len(self._queued)):
-                self._queued.popleft()
-                try:
-                    next(self._iterator)
-                except Exception:
-                    if len(self._queued) < self._loader.num_workers * self._loader.prefetch_factor:
-                        raise  # no batch was dispatched in its place, so a process has died
-        self._queued.popleft()
-        return next(self._iterator)
+            self._iterator = iter(inner)
+
+    def load(self, request: _Request, predicted: list[_Request]) -> Any:
+        """Return the result of a request. Only the results of ``predicted`` requests are kept."""
+        keep = dict.fromkeys([request, *predicted])
+        self._ready = {key: value for key, value in self._ready.items() if key in keep}
+        self._wanted.clear()
+        self._wanted.extend(key for key in keep if key not in self._ready and key not in self._sent)
+        while request not in self._ready:
+            outstanding = len(self._sent)
+            try:
+                result = next(self._iterator)
+            except Exception as error:
+                if len(self._sent) == outstanding:
+                    raise  # no key was sent in place of the result, so a process has failed
+                result = error  # the script may never ask for this microbatch
+            self._ready[self._sent.popleft()] = result
+        if isinstance(result := self._ready[request], Exception):
+            raise result
+        return result
 
     def close(self) -> None:
-        """Stop the data loader's worker processes."""
-        iterator: Any = self._iterator
-        self._iterator = None
         with contextlib.suppress(AttributeError):
-            iterator._shutdown_workers()
+            self._iterator._shutdown_workers()
 
 
-def _check(loader: Any, what: str) -> None:
-    if not isinstance(loader, data.DataLoader):
-        raise UserError(
-            f"{what} must be a torch.utils.data.DataLoader, not {type(loader).__name__}"
-        )
-    if type(loader).__iter__ is not data.DataLoader.__iter__:
-        raise UserError(f"{what} overrides __iter__, which a run would bypass: use collate_fn")
-    if isinstance(loader.dataset, data.IterableDataset):
-        raise UserError(f"{what} has an IterableDataset: a run needs __len__ and __getitem__")
-    if loader.batch_size is None:
-        raise UserError(f"{what} needs a batch_size: a batch_sampler is not supported")
-    sampler = loader.sampler
-    if type(sampler) not in (data.RandomSampler, data.SequentialSampler):
-        raise UserError(
-            f"{what} has a {type(sampler).__name__}, but the run assigns the examples: use "
-            "shuffle=True, and a Subset to select or repeat some"
-        )
-    if getattr(sampler, "replacement", False) or len(sampler) != len(loader.dataset):
-        raise UserError(f"{what} must visit each example once: remove replacement and num_samples")
-    if not len(loader.dataset):
-        raise UserError(f"{what} has an empty dataset")
+_persistent: weakref.WeakKeyDictionary[Any, _Prefetcher] = weakref.WeakKeyDictionary()
+"""The processes of each loader with ``persistent_workers``. They keep their copy of the dataset."""
+_probes: weakref.WeakKeyDictionary[Any, Probe] = weakref.WeakKeyDictionary()
+"""The last probe of each loader, which tells whether its dataset has a generator of its own."""
 
 
-def _to_array(value: Any) -> npt.NDArray[Any] | None:
-    if not isinstance(value, torch.Tensor):
-        return None
-    tensor = value.detach().cpu()
-    if tensor.layout != torch.strided:
-        tensor = tensor.to_sparse_coo().coalesce().values()
-    array: npt.NDArray[Any] = (tensor.float() if tensor.is_floating_point() else tensor).numpy()
-    return array
+class _Indices:
+    """A batch that the sampler has drawn, and a link to the next one; see `Examples`."""
+
+    def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
+        self._source, self.number = weakref.proxy(source), number
+        self.indices = list(indices)  # a sampler may reuse its list
+        self.count = len(self.indices)
+        self.checksum = data.summarize(self.indices, framework).checksum or 0
+        self.following: _Indices | None = None
+
+    def load(self, part: Part) -> Any:
+        return self._source.load((self, part, 1))[0]
+
+    def probe(self, seed: int) -> Probe:
+        probe: Probe = self._source.probe(self, seed)
+        return probe
+
+
+class _Sampled(Source):
+    """One pass over a ``DataLoader`` with a batch sampler."""
+
+    def __init__(
+        self, loader: Any, framework: Framework, generators: Generators, predict: Predict
+    ) -> None:
+        super().__init__(loader, framework, generators)
+        self._predict, self._stateful = predict, None
+        self._depth = loader.num_workers * (loader.prefetch_factor or 0)
+        self._prefetcher = _persistent.get(loader)
+        # Persistent processes get their base seed in the first pass only.
+        self._draws_seed = self._prefetcher is None and loader._iterator is None
+        self._last: _Indices | None = None
+
+    def state(self) -> Any:
+        return super().state(), self._draws_seed, self._last and self._last.probe(0)
+
+    def restore(self, tree: Any) -> None:
+        position, self._draws_seed, probe = tree
+        super().restore(position)
+        if self._last is not None and not self._last.probe(0).matches(probe):
+            raise self._mismatch(self._drawn)
+
+    def close(self) -> None:
+        super().close()
+        if self._prefetcher is not None and not self.data.persistent_workers:
+            self._prefetcher.close()
+
+    def load(self, request: _Request) -> Any:
+        """Return a request's microbatches, and prefetch those that will likely follow."""
+        assert self._prefetcher is not None
+        batch: _Indices | None = request[0]
+        predicted: list[_Request] = []
+        batches = 0
+        while batch is not None and self._depth and batches <= self._depth:
+            parts = self._predict(batch.number, batch.count)
+            predicted += [(batch, part, 1) for part in parts]
+            batch, batches = batch.following, batches + bool(parts)
+        return self._prefetcher.load(request, predicted)
+
+    def probe(self, batch: _Indices, seed: int) -> Probe:
+        """Load a batch repeatedly in one process, where a private generator must move on."""
+        times = 1 + -(-PROBED_EXAMPLES // max(batch.count, 1))
+        loaded = self.load((batch, Part(0, batch.count, seed), times))
+        probes = [data.summarize(one, self._framework) for one in loaded]
+        _probes[self.data] = data.probe_repeated(probes, _probes.get(self.data, probes[0]))
+        return _probes[self.data]
+
+    def _identify(self, examples: Examples) -> Probe:
+        return Probe(examples.checksum, None)
+
+    def _open(self) -> Iterator[Examples]:
+        """Use the sampler and the generators in the same order as PyTorch's iterators do."""
+        loader = self.data
+        generator = loader.generator or torch.default_generator
+        if self._draws_seed:
+            sampler = iter(loader.batch_sampler)
+        base = torch.Generator(generator.device).set_state(generator.get_state())
+        if self._draws_seed:
+            torch.empty((), dtype=torch.int64).random_(generator=generator)
+        if loader.num_workers:
+            sampler = iter(loader.batch_sampler)
+        if self._prefetcher is None:
+            self._prefetcher = _Prefetcher(loader, self._generators, base)
+            if loader.persistent_workers:
+                _persistent[loader] = self._prefetcher
+        drawn = (_Indices(self, *one, self._framework) for one in enumerate(sampler))
+        ahead: deque[_Indices] = deque()
+        newest = None
+        while True:
+            for batch in islice(drawn, self._depth + 1 - len(ahead)):
+                if newest is not None:
+                    newest.following = batch
+                ahead.append(newest := batch)
+            if not ahead:
+                return
+            self._last = ahead.popleft()
+            yield self._last

@@ -1,0 +1,26 @@
+"""Draws each step's batch from a script's data, and loads the microbatches of this worker.
+
+Every worker draws the same batches, because all have the same shared random generators. This package
+imports no framework; `nodes.frameworks.torch.loading` adds PyTorch's ``DataLoader``.
+
+- `sources` iterates over the data, and returns to a position in it. Start reading here.
+- `batches` splits a collated batch into microbatches.
+- `probes` summarizes a batch, so that workers with different data can be told apart.
+"""
+
+from nodes.frameworks.data.batches import Examples, Part, split_batch
+from nodes.frameworks.data.probes import Probe, probe_repeated, summarize
+from nodes.frameworks.data.sources import Predict, Source, check_data, open_source
+
+__all__ = [
+    "Examples",
+    "Part",
+    "Predict",
+    "Probe",
+    "Source",
+    "check_data",
+    "open_source",
+    "probe_repeated",
+    "split_batch",
+    "summarize",
+]

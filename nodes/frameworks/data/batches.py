@@ -1,0 +1,131 @@
+"""Splits a collated batch into microbatches, along its first dimension.
+
+A batch consists of *columns*, which have one entry per example, and of scalars, which every microbatch
+receives. A column is an array, or a list of Python values such as strings or lists of tokens. Any other
+container holds columns: as in the result of PyTorch's ``default_collate``, a list of tensors is a list
+of columns, not of examples.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+import numbers
+import os
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from typing import Any, NamedTuple, Protocol
+
+from nodes.frameworks.data.probes import Probe, children, summarize
+from nodes.frameworks.state import Framework
+from paramserver.errors import UserError
+
+_SCALARS = (str, bytes, numbers.Number, enum.Enum, os.PathLike, type(None))
+
+
+class Part(NamedTuple):
+    """The examples ``[start, stop)`` of a step's batch, and the seed under which they are loaded."""
+
+    start: int
+    stop: int
+    seed: int
+
+
+class Examples(Protocol):
+    """The batch of one step.
+
+    Attributes:
+        count: The number of examples.
+        checksum: A cheap 63-bit hash, which is equal in workers that have drawn the same batch.
+    """
+
+    count: int
+    checksum: int
+
+    def load(self, part: Part) -> Any:
+        """Return a collated microbatch. For all the examples, this is the data's own batch.
+
+        Raises:
+            UserError: The batch cannot be split.
+        """
+
+    def probe(self, seed: int) -> Probe:
+        """Summarize the whole batch, as loaded under ``seed``. This may load it several times."""
+
+
+def split_batch(batch: Any, framework: Framework) -> Examples:
+    """Return the examples of a batch that is already collated."""
+    return _Collated(batch, framework)
+
+
+class _Collated:
+    def __init__(self, batch: Any, framework: Framework) -> None:
+        self._batch = batch
+        # The script may later change its microbatches in place, and they are views of the batch.
+        self._probe = summarize(batch, framework)
+        self.checksum = self._probe.checksum or 0
+        self._lengths = dict(_lengths(batch, "batch"))
+        self.count = next((n for n in self._lengths.values() if isinstance(n, int)), 1)
+
+    def probe(self, seed: int) -> Probe:
+        return self._probe
+
+    def load(self, part: Part) -> Any:
+        if part.stop - part.start == self.count:
+            return self._batch
+        first = next(name for name, length in self._lengths.items() if length == self.count)
+        for name, length in self._lengths.items():
+            if length != self.count:
+                found = f"has {length}" if isinstance(length, int) else f"is a {length}"
+                raise UserError(
+                    f"the batch cannot be split into microbatches, because {first} has {self.count} "
+                    f"rows, but {name} {found}: give every array one row per example, collate in a "
+                    "DataLoader over a map-style dataset, or pass microbatches=1 to prepare()"
+                )
+        return _map_columns(self._batch, lambda column: column[part.start : part.stop], top=True)
+
+
+def _has_array(value: Any) -> bool:
+    return bool(getattr(value, "shape", ())) or any(
+        map(_has_array, (children(value) or {}).values())
+    )
+
+
+def _is_column(value: Any, *, top: bool) -> bool:
+    if type(value) not in (list, tuple):
+        return bool(getattr(value, "shape", ()))
+    if all(isinstance(item, _SCALARS) for item in value):
+        return bool(value)
+    # The batch itself may be a pair of columns, and default_collate turns strings into tuples.
+    nested = any(isinstance(item, list | tuple if top else tuple) for item in value)
+    return not nested and not _has_array(value)
+
+
+def _lengths(value: Any, name: str) -> Iterator[tuple[str, int | str]]:
+    """Yield the name and length of each column, and the name and type of each unknown object."""
+    if _is_column(value, top=name == "batch"):
+        yield name, int(value.shape[0]) if hasattr(value, "shape") else len(value)
+    elif (entries := children(value)) is not None:
+        for key, entry in entries.items():
+            yield from _lengths(entry, f"{name}[{key!r}]")
+    elif not isinstance(value, _SCALARS) and not hasattr(value, "shape"):
+        yield name, type(value).__name__
+
+
+def _map_columns(value: Any, function: Callable[[Any], Any], *, top: bool = False) -> Any:
+    """Return a batch of the same types, with ``function`` applied to each column."""
+    if _is_column(value, top=top):
+        return function(value)
+    if (entries := children(value)) is None:
+        return value
+    entries = {key: _map_columns(entry, function) for key, entry in entries.items()}
+    cls: Any = type(value)
+    if isinstance(value, list | tuple):
+        return getattr(cls, "_make", cls)(entries.values())
+    if isinstance(value, Mapping) and not isinstance(value, MutableMapping):
+        return cls(entries)
+    result = copy.copy(value)
+    for key, entry in entries.items():
+        (cls.__setitem__ if isinstance(value, Mapping) else object.__setattr__)(result, key, entry)
+    if getattr(value, "_encodings", None):  # a BatchEncoding answers word_ids() from these
+        result._encodings = function(value._encodings)
+    return result

@@ -1,0 +1,255 @@
+"""Iterates over a script's data, and returns to a position in it when a worker joins or a run resumes.
+
+An iterator cannot be saved, so a worker reaches a position by drawing batches again and dropping them.
+It starts at a *mark*: the start of the pass or, if the data has a ``state_dict``, a recent batch. A
+mark also holds the state of the generators and samplers that belong to the data.
+
+The iterator may draw from the shared generators, and so may the script between two batches. A source
+therefore records their state before each batch at which that has happened, and a replay sets it again.
+To bound this record, the batches after `MAX_RECORDS` such cases are drawn under seeds of their own.
+
+Nothing is taken on trust: the batches of a replay must match those that were drawn last. If they do
+not, as when a ``state_dict`` omits a shuffle buffer, the replay starts again from an earlier mark.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from nodes.frameworks.data.batches import Examples, Part, split_batch
+from nodes.frameworks.data.probes import Probe
+from nodes.frameworks.state import Framework, Generators, decode, encode
+from paramserver.errors import UserError
+
+MAX_RECORDS = 128
+MAX_MARK_INTERVAL = 64
+"""The most batches between two marks. A replay is verified by the batches of one or two intervals."""
+MAX_INDICES = 1 << 18
+"""A sampler's list with more numbers than this is too slow to save in each pass."""
+_GENERATORS = ("Generator", "Random", "RandomState")
+
+Predict = Callable[[int, int], Sequence[Part]]
+"""Maps a batch's index in its pass and its size to the parts that this worker will likely load."""
+
+
+class _Mark(NamedTuple):
+    """The encoded state before a batch. ``position`` is the data's ``state_dict``, if it is usable."""
+
+    drawn: int
+    shared: bytes = b""
+    private: bytes = b""
+    position: bytes | None = None
+
+
+class Source:
+    """One pass over an iterable of batches.
+
+    Args:
+        data: The iterable.
+        framework: Converts tensors and generators.
+        generators: The shared generators.
+
+    Attributes:
+        length: The number of batches, if the data tells it.
+    """
+
+    def __init__(self, data: Any, framework: Framework, generators: Generators) -> None:
+        self.data, self._framework, self._generators = data, framework, generators
+        self.length: int | None = None
+        if not isinstance(data, Iterator):
+            with contextlib.suppress(TypeError, NotImplementedError):
+                self.length = len(data)
+        self._iterator: Iterator[Examples] | None = None
+        self._drawn = 0
+        self._marks: list[_Mark] = []  # the start, and the last two
+        self._recent: deque[Probe] = deque(maxlen=2 * MAX_MARK_INTERVAL)
+        self._records: dict[int, bytes] = {}
+        self._left: int | None = None  # the shared generators' checksum after the last use of them
+        # With worker processes, the dataset in this process stays at its start.
+        dataset = None if getattr(data, "num_workers", 0) else getattr(data, "dataset", None)
+        self._stateful = next((x for x in (data, dataset) if hasattr(x, "load_state_dict")), None)
+
+    def next(self) -> Examples | None:
+        """Draw the next batch as a ``for`` loop would, or return None at the end."""
+        generators, index = self._generators, self._drawn
+        before, state = generators.checksum(), generators.get()
+        interval = min(MAX_MARK_INTERVAL, 2 + index // 8)
+        if not self._marks:
+            self._marks = [self._mark(state)]
+        elif self._stateful is not None and index - self._marks[-1].drawn >= interval:
+            self._marks[1:] = [*self._marks[1:][-1:], self._mark(state)]
+        if (examples := self._draw()) is not None:
+            self._recent.append(self._identify(examples))
+        if (after := generators.checksum()) != before:
+            if before != self._left:
+                self._records[index] = encode(state, self._framework)
+            self._left = after
+        return examples
+
+    def state(self) -> Any:
+        """Return the position after the batches drawn so far, as a tree."""
+        return self._drawn, list(self._marks), list(self._recent), dict(self._records), self._left
+
+    def restore(self, tree: Any) -> None:
+        """Go to a position that `state` returned. The shared generators are left as they are.
+
+        Raises:
+            UserError: This worker does not draw the same batches as the one that saved the position.
+        """
+        drawn, self._marks, recent, self._records, self._left = tree
+        self._recent.extend(recent)
+        if not self._marks:
+            return
+        start, *later = self._marks
+        with self._generators.seeded(0):
+            marks = [*later[:-1], start]
+            if start.position is not None:
+                # It may describe the end of the previous pass, which a new iterator would ignore.
+                marks.append(start._replace(position=self._mark(None).position))
+            for mark in marks[:-1]:
+                with contextlib.suppress(Exception):  # the data may fail on its own state_dict
+                    if self._replay(mark, drawn):
+                        return
+            if not self._replay(marks[-1], drawn):
+                raise self._mismatch(drawn)
+
+    def close(self) -> None:
+        """End the pass."""
+        if not isinstance(self.data, Iterator):
+            self._iterator = None
+
+    def _open(self) -> Iterator[Examples]:
+        """Begin to iterate."""
+        return (split_batch(batch, self._framework) for batch in self.data)
+
+    def _identify(self, examples: Examples) -> Probe:
+        """Return the summary by which a replay is verified. It is computed for every batch."""
+        return examples.probe(0)
+
+    def _mismatch(self, drawn: int) -> UserError:
+        return UserError(
+            f"this worker cannot continue after batch {drawn} of the {type(self.data).__name__}, "
+            "because it gets other batches than the run did. A joining or resumed worker skips the "
+            "finished epochs, so each pass must depend only on the script's seeds and on the epoch: "
+            "seed the data's own generators, do not rely on persistent_workers or on an iterator "
+            "from an earlier pass, or give the data state_dict() and load_state_dict()"
+        )
+
+    def _draw(self) -> Examples | None:
+        with contextlib.ExitStack() as stack:
+            if len(self._records) >= MAX_RECORDS and self._drawn > max(self._records):
+                stack.enter_context(self._generators.seeded((self._left or 0) ^ self._drawn))
+            if self._iterator is None:
+                self._iterator = self._open()
+            examples = next(self._iterator, None)
+        self._drawn += examples is not None
+        return examples
+
+    def _mark(self, shared: Any) -> _Mark:
+        framework, position = self._framework, None
+        private = encode([_private(*one, framework) for one in _owners(self.data)], framework)
+        if self._stateful is not None:
+            with contextlib.suppress(UserError):  # skipping needs no state
+                position = encode(self._stateful.state_dict(), framework)
+        return _Mark(self._drawn, encode(shared, framework), private, position)
+
+    def _replay(self, mark: _Mark, drawn: int) -> bool:
+        """Draw the batches from a mark up to ``drawn``. Return True if they are the expected ones."""
+        framework, generators = self._framework, self._generators
+        if mark.drawn and mark.position is None:
+            return False
+        owners = _owners(self.data)
+        own = [_private(*one, framework) for one in owners]
+        for (owner, _), values in zip(owners, decode(mark.private, framework, own), strict=False):
+            getattr(owner, "__dict__", {}).update(values.get("attributes", {}))
+        generators.set(decode(mark.shared, framework))
+        if self._stateful is not None and mark.position is not None:
+            self._stateful.load_state_dict(decode(mark.position, framework))
+        self._drawn, self._iterator = mark.drawn, None
+        if mark.drawn:  # the original iterator drew its seed at the start of the pass, not here
+            self._iterator = self._open()
+            generators.set(decode(mark.shared, framework))
+        for index in range(mark.drawn, drawn):
+            if index in self._records:
+                generators.set(decode(self._records[index], framework))
+            examples, known = self._draw(), drawn - index <= len(self._recent)
+            if examples is None or (
+                known and not self._identify(examples).matches(self._recent[index - drawn])
+            ):
+                return False
+        for owner, _ in owners:
+            # A Hugging Face dataset would start every later pass from the loaded state, too.
+            if getattr(owner, "_starting_state_dict", None):
+                owner._starting_state_dict = None
+        return True
+
+
+def _owners(data: Any) -> list[tuple[Any, bool]]:
+    """Return the data, its dataset and its samplers, each with True if it is a sampler."""
+    samplers = [getattr(data, name, None) for name in ("sampler", "batch_sampler")]
+    samplers.append(getattr(samplers[1], "sampler", None))
+    return [(data, False), (getattr(data, "dataset", None), False)] + [(s, True) for s in samplers]
+
+
+def _private(owner: Any, sampler: bool, framework: Framework) -> dict[str, Any]:
+    """Return the state that an object may carry from pass to pass.
+
+    That is its random generators. A sampler may also count the epochs, or shuffle its indices in place.
+    """
+    if sampler and framework.capture(owner):
+        return {"object": owner}
+    counts = sampler and not type(owner).__module__.startswith("torch")
+    return {
+        "attributes": {
+            name: value
+            for name, value in getattr(owner, "__dict__", {}).items()
+            if (counts and _is_indices(value))
+            or (type(value).__name__.endswith(_GENERATORS) and framework.capture(value))
+        }
+    }
+
+
+def _is_indices(value: Any) -> bool:
+    if isinstance(value, list):
+        rows = [row if isinstance(row, list) else [row] for row in value[: MAX_INDICES + 1]]
+        return sum(map(len, rows)) <= MAX_INDICES and all(type(i) is int for r in rows for i in r)
+    return type(value) is int or (isinstance(value, np.ndarray) and value.dtype.kind in "iu")
+
+
+_iterators: deque[Source] = deque(maxlen=2)
+"""The sources of the last iterators. A later pass over one of them continues to count its batches."""
+
+
+def open_source(
+    data: Any, framework: Framework, generators: Generators, predict: Predict
+) -> Source:
+    """Begin a pass over any iterable of collated batches. Every worker loads each whole batch.
+
+    Raises:
+        UserError: The data is wrapped in a progress bar, or split among processes by its sampler.
+    """
+    check_data(data)
+    for source in _iterators:
+        if source.data is data:
+            return source
+    source = Source(data, framework, generators)
+    if isinstance(data, Iterator):
+        _iterators.append(source)
+    return source
+
+
+def check_data(data: Any) -> None:
+    """Raise a `UserError` for data whose wrapper or sampler would defeat the run."""
+    if any(cls.__name__ == "tqdm" for cls in type(data).__mro__):
+        raise UserError("tqdm hides the data from the run: write tqdm(run.steps(loader)) instead")
+    for owner, sampler in _owners(data):
+        if sampler and (getattr(owner, "num_replicas", None) or 1) > 1:
+            raise UserError(
+                f"the loader's {type(owner).__name__} selects 1 of {owner.num_replicas} shares, but "
+                "the run divides each batch itself: use shuffle=True, and the global batch size"
+            )

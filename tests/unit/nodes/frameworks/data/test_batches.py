@@ -1,0 +1,72 @@
+"""Collated batches are split by rows or refused, and their summaries tell different data apart."""
+
+from collections import UserDict
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+from nodes.frameworks.data import Part, split_batch, summarize
+from nodes.frameworks.state import NUMPY
+from paramserver.errors import UserError
+
+
+class Pair(NamedTuple):
+    x: Any
+    y: Any
+
+
+@dataclass(frozen=True)
+class Record:
+    x: Any
+    scale: float
+
+
+SHAPES = {
+    "array": lambda rows: rows,
+    "strings": lambda rows: [str(row) for row in rows],
+    "tuple": lambda rows: (rows, rows[:, None] * 0.5, np.float32(3), np.array(2), None, "train"),
+    "two lists": lambda rows: [[str(row) for row in rows], rows.tolist()],
+    "views": lambda rows: [[rows, -rows], tuple(map(str, rows))],
+    "tokens": lambda rows: UserDict(ids=[[1] * row for row in rows], meta=[{"a": 1}] * len(rows)),
+    "records": lambda rows: Pair(Record(rows, 0.5), MappingProxyType({"y": rows})),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
+def test_a_microbatch_is_the_batch_of_its_rows(shape):
+    batch = shape(np.arange(5))
+    examples = split_batch(batch, NUMPY)
+    assert examples.count == 5
+    assert repr(examples.load(Part(1, 3, 0))) == repr(shape(np.arange(1, 3)))
+    assert examples.load(Part(0, 5, 0)) is batch
+    assert repr(batch) == repr(shape(np.arange(5)))
+
+
+@pytest.mark.parametrize("other", [np.zeros(3), ["a", "b"], object()])
+def test_a_batch_that_cannot_be_split_is_refused_unless_it_is_loaded_whole(other):
+    batch = {"x": np.zeros(4), "edges": other}
+    examples = split_batch(batch, NUMPY)
+    assert examples.load(Part(0, examples.count, 0)) is batch
+    with pytest.raises(UserError, match=r"batch\['edges'\].*microbatches=1"):
+        examples.load(Part(0, 2, 0))
+
+
+def test_a_summary_tolerates_rounding_and_nothing_else(rng):
+    images, targets = 255 * rng.random((8, 32, 32)), rng.random(8)
+    probe = summarize((images, targets, [1, 2]), NUMPY)
+    assert probe.matches(summarize((images * (1 + 1e-6), targets, [1, 2]), NUMPY))
+    for other in [
+        (images[::-1], targets, [1, 2]),
+        (images, 1 - targets, [1, 2]),
+        (images, targets, [2, 1]),
+    ]:
+        assert not probe.matches(summarize(other, NUMPY))
+
+
+def test_changing_a_microbatch_in_place_does_not_change_the_summary():
+    examples = split_batch(np.ones((4, 2)), NUMPY)
+    examples.load(Part(0, 2, 0))[:] = 7
+    assert examples.probe(0).matches(split_batch(np.ones((4, 2)), NUMPY).probe(0))
