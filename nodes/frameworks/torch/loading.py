@@ -96,7 +96,7 @@ class _Prefetcher:
         with warnings.catch_warnings():  # the script's own loader has given this warning
             warnings.filterwarnings("ignore", "This DataLoader will create")
             inner: Any = DataLoader(
-                _Microbatches(loader, generators),  # type: ignore[arg-type]
+                _Microbatches(loader, generators),
                 batch_size=None,
                 sampler=_keys(self._wanted, self._sent),
                 num_workers=loader.num_workers,
