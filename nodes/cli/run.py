@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -15,9 +14,8 @@ from nodes.cli import options
 from nodes.cli.train import foreground
 from nodes.run import AUTO, sanitize_name
 from paramserver.base import echo, escape_controls
-from paramserver.cli import Insecure, Lifeline, listener_flags, name_listen_in_errors
+from paramserver.cli import Insecure, listener_flags, name_listen_in_errors
 from paramserver.monitor import ProgressMode
-from paramserver.peer import die_with_parent
 from paramserver.training import Result
 
 if TYPE_CHECKING:
@@ -31,7 +29,6 @@ def run(
     script: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)],
     listen: Annotated[str | None, options.peer_option(LISTEN_HELP, "HOST:PORT")] = None,
     insecure: Insecure = None,
-    parent: Lifeline = None,
 ) -> None:
     """Train with workers that run a PyTorch or JAX script.
 
@@ -47,8 +44,6 @@ def run(
     from nodes.frameworks import ScriptSession, check_same_script, load_script_config, script_hash
     from paramserver.training import new_run_name
 
-    if parent is not None:
-        die_with_parent(signal.SIGTERM)
     name = sanitize_name(Path(script[0]).stem)
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=given.json_, progress=given.progress) as command:
@@ -77,5 +72,5 @@ def run(
             if command.report_finished(session, config, script_hash(script)):
                 return
         with name_listen_in_errors(listen):
-            prepare = partial(session.prepare, config, script, show, parent)
+            prepare = partial(session.prepare, config, script, show)
             command.run(session, prepare, linger=config.status.linger)

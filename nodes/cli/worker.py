@@ -69,13 +69,13 @@ def worker(
             raise UserError(
                 "a script chooses its device, and is no shard: omit --device and --roles"
             )
+        from nodes.frameworks import Restarter, find_membership, run_script
+
+        restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
         if directory is not None and (directory / script[0]).is_file():
             os.chdir(directory)  # the driver's, on a shared file system
-        from nodes.frameworks import find_membership, run_script
-
-        me = new_identity(name, "worker")
-        membership = find_membership(config, me, join, run, options.lifeline, options.bootstrap)
-        raise typer.Exit(run_script(membership, script[0], script[1:]))
+        membership = find_membership(config, restarter, name, join, run, *launcher_options)
+        raise typer.Exit(run_script(membership, restarter, script[0], script[1:]))
     if run is not None:
         raise UserError("--run selects the run of a script: add the script and its arguments")
     secret = read_secret(config, join)

@@ -21,8 +21,9 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
-    from nodes.frameworks.task import save_script_model
+    from nodes.frameworks.task import export_script_model
     from nodes.frameworks.worker.membership import find_membership
     from nodes.frameworks.worker.process import run_script
+    from nodes.frameworks.worker.restart import Restarter
 else:
     __getattr__ = lazy_exports(__name__)

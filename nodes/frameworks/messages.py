@@ -1,6 +1,6 @@
 """The requests that a script's workers send to their driver, and the replies.
 
-They have the message kinds 244 to 247, 252 and 253. No message carries code: each worker reads the
+They have the message kinds 244 to 247 and 251 to 254. No message carries code: each worker reads the
 script from its own file system.
 """
 
@@ -10,31 +10,50 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
-from paramserver.rpc import RequestMessage, message
+from paramserver.rpc import Count, RequestMessage, message
 
 MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16
 MAX_TRACEBACK_CHARS = 1 << 15
 MAX_DESCRIPTION_BYTES = 4 << 20
-MAX_WEIGHTS_PER_FETCH = 1 << 20
-MAX_BYTES_PER_FETCH = 4 << 20
+PIECE_BYTES = 4 << 20
+"""The most bytes of a state file in one message."""
+SETUP = -1
+"""The `Line.step` of what a script prints until it has reached the place at which it joins the run."""
+ADD_PREPARE = (
+    "add `run = paramserver.torch.prepare(model, optimizer)` before the training loop, and loop over "
+    "`run.steps(loader)` (or use paramserver.jax)"
+)
+"""The advice for a script that never joins its run."""
 
 Name = Annotated[str, Field(max_length=300)]
 Text = Annotated[str, Field(max_length=MAX_LINE_CHARS)]
+Stream = Literal["stdout", "stderr"]
+Token = Annotated[str, Field(pattern=r"^[0-9a-f]{16}-[0-9a-f]{16}$")]
+"""The name of a worker's state file: a hash of the worker's name, and a random number."""
 
 
 class Line(NamedTuple):
-    """A line that a script has printed, without its line break."""
+    """A line that a script has printed, without its line break.
 
-    stream: Literal["stdout", "stderr"]
+    Attributes:
+        stream: Where the script has printed it.
+        text: The line.
+        step: The number of steps that the script had taken, or `SETUP`.
+        number: The number of lines that this worker had printed before with the same ``step``.
+    """
+
+    stream: Stream
     text: Text
+    step: int = SETUP
+    number: int = 0
 
 
 class ScriptEnd(NamedTuple):
     """How a worker's script ended.
 
     Attributes:
-        exit_code: The process's exit code. It is 0 if the code after the loop completed, and 2 for a
+        exit_code: The process's exit code. It is 0 if the script has completed, and 2 for a
             mistake that would recur after a restart.
         error: What went wrong, in one line.
         traceback: The traceback of the exception that ended it, if any.
@@ -45,95 +64,117 @@ class ScriptEnd(NamedTuple):
     traceback: Annotated[str, Field(max_length=MAX_TRACEBACK_CHARS)] = ""
 
 
-@message(245)
-class ScriptDirective:
-    """The driver's reply to `ReportScript`, which tells the worker what to do next.
+@message(247)
+class ScriptSetup:
+    """Reply to `FindScriptRun`: what a worker must know before it starts the script.
 
     Attributes:
         run: The run's name.
-        action: "wait" until further notice, "train", "finish" (fetch the final weights and run the
-            code after the loop), or "exit".
-        exit_code: The code with which the worker must exit, if the action is "exit".
-        reason: Why the worker must exit, unless ``exit_code`` is 0.
-        diloco: True if the script's own optimizer takes local steps. It is set only with the action
-            "wait", which every worker receives first.
+        settings: The run's `ScriptConfig`, as JSON.
+        hash_seed: The ``PYTHONHASHSEED`` of all workers.
+        states: The driver's folder for state files. Its name is random, so a worker that sees this path
+            shares a file system with the driver.
     """
 
-    run: str
-    action: Literal["wait", "train", "finish", "exit"]
-    exit_code: int = 0
-    reason: str = ""
-    diloco: bool = False
+    run: Name
+    settings: str
+    hash_seed: Name
+    states: Text
+
+
+@message(246)
+class FindScriptRun(RequestMessage[ScriptSetup]):
+    """Ask a driver whether it drives the script's run ``run``, or any if that is None."""
+
+    run: Name | None
+
+
+@message(245)
+class ScriptDirective:
+    """The driver's reply to `ReportScript`.
+
+    Attributes:
+        accepted: True once the driver has accepted the worker's description.
+        end: If set, the worker must exit in this way.
+    """
+
+    accepted: bool = False
+    end: ScriptEnd | None = None
 
 
 @message(244)
 class ReportScript(RequestMessage[ScriptDirective]):
     """A worker's periodic report to its driver.
 
-    From the time that the script reaches its loop until the driver accepts it, the request's body holds
-    the script's `Description` as JSON.
+    From the time that the script calls ``prepare`` until the driver accepts it, the request's body
+    holds the script's `Description` as JSON.
 
     Attributes:
-        run: The run that the worker wants to join, or None for any run of a script.
+        run: The run's name.
         name: Its peer's name.
         incarnation: Its peer's incarnation.
-        host: The name of its machine.
-        address: Its peer's ``host:port``.
-        first_line: The number of lines that the worker has sent before ``lines``. The driver uses it to
-            skip the lines of a repeated report.
-        lines: What the script has printed outside its loop.
-        status: The incomplete last line, such as the progress bar of a download.
+        main: True if it is the main worker.
+        step: The number of steps that its script has taken, or `SETUP`.
+        lines: What the script has printed since the last report.
+        status: The incomplete last lines, such as progress bars.
         end: How the script has ended, if it has.
     """
 
-    run: Name | None
+    run: Name
     name: Name
     incarnation: int
-    host: Name
-    address: Name
-    first_line: Annotated[int, Field(ge=0)] = 0
+    main: bool = False
+    step: int = SETUP
     lines: Annotated[list[Line], Field(max_length=MAX_LINES)] = []  # noqa: RUF012
-    status: Name = ""
+    status: Text = ""
     end: ScriptEnd | None = None
 
 
-@message(247)
-class FinalWeights:
-    """Reply to `FetchFinalWeights`. The body is the float32 weights."""
-
-
-@message(246)
-class FetchFinalWeights(RequestMessage[FinalWeights]):
-    """Read ``count`` elements of a finished run's weights, beginning at element ``start``."""
-
-    start: Annotated[int, Field(ge=0)]
-    count: Annotated[int, Field(gt=0, le=MAX_WEIGHTS_PER_FETCH)]
-
-
-@message(253)
-class ModelFilePart:
-    """Reply to `FetchModelFile`. The body is the requested bytes.
+@message(251)
+class StatePiece:
+    """The reply to each request about a state file. After `FetchState`, the body is the piece.
 
     Attributes:
-        path: The file's absolute path on the driver's machine.
-        size: Its size in bytes.
-        inode: Its inode number.
-        modified: Its modification time in nanoseconds. A worker compares the size, the inode and this
-            time to find out whether it sees the same file at that path.
+        pending: True if the driver is still working on the request, which must be sent again.
+        file: The name of the fetched file in `ScriptSetup.states`; empty if there is no state.
+        size: The size of that file in bytes.
+        step: The number of steps after which it was saved.
+        checksum: The XXH3 hash of the body.
     """
 
-    path: Text
-    size: Annotated[int, Field(gt=0)]
-    inode: int
-    modified: int
+    pending: bool = False
+    file: Name = ""
+    size: Count = 0
+    step: Count = 0
+    checksum: int = 0
 
 
 @message(252)
-class FetchModelFile(RequestMessage[ModelFilePart]):
-    """Read ``count`` bytes of a finished run's model file, beginning at byte ``start``.
+class PutState(RequestMessage[StatePiece]):
+    """Write the body, whose XXH3 hash is ``checksum``, at byte ``offset`` of the driver's ``file``."""
 
-    The worker that finishes the script needs this file for the rows of the sparse tables.
-    """
+    file: Token
+    offset: Count
+    checksum: int
 
-    start: Annotated[int, Field(ge=0)]
-    count: Annotated[int, Field(ge=0, le=MAX_BYTES_PER_FETCH)]
+
+@message(253)
+class PublishState(RequestMessage[StatePiece]):
+    """Say that ``file`` is complete with ``size`` bytes. The other fields are those of `SavedState`."""
+
+    attempt: Count
+    file: Token
+    size: Count
+    step: Count
+    generation: Count | None
+    checkpoint: bool
+
+
+@message(254)
+class FetchState(RequestMessage[StatePiece]):
+    """Read ``count`` bytes from ``offset`` on of a state; see `StateStore.fetch` for ``generation``."""
+
+    attempt: Count
+    generation: Count | None
+    offset: Count = 0
+    count: Annotated[int, Field(ge=0, le=PIECE_BYTES)] = 0

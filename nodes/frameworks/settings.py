@@ -7,9 +7,9 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import model_validator
+from pydantic import Field, model_validator
 
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
 from paramserver.base import content_hash, open_file
@@ -28,8 +28,10 @@ class ScriptConfig(RunSettings):
     """The settings of ``paramserver run``. The sections are those of a recipe.
 
     Attributes:
-        mode: With `"gradient"`, the shards run the script's optimizer, in BSP. With `"diloco"`, each
-            worker runs the optimizer, and the shards merge the workers' changes in rounds.
+        mode: With `"gradient"`, the shards add the workers' gradients in every step. With `"diloco"`,
+            each worker takes steps by itself, and the workers merge their changes in rounds.
+        seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
+            the random numbers of each microbatch.
         train: Microbatches, local steps, compression and restarts.
         diloco: The outer optimizer and the rounds of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
@@ -42,6 +44,7 @@ class ScriptConfig(RunSettings):
     """
 
     mode: Literal["gradient", "diloco"] = "gradient"
+    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -89,6 +92,17 @@ def check_same_script(checkpoint: Checkpoint, config: ScriptConfig, script: Sequ
             f"script: the run in --output has another script or other arguments than "
             f"`{shlex.join(script)}`: choose another --output, or pass that run to --resume"
         )
+
+
+def hash_seed(checkpoint: Checkpoint | None) -> str:
+    """Return the ``PYTHONHASHSEED`` of a run's workers: the checkpoint's, the user's, or 0.
+
+    Workers with different hash seeds would iterate over a set of strings in different orders, and so
+    might number a data set's labels differently.
+    """
+    stored = checkpoint.spec.recipe.get("hash_seed") if checkpoint is not None else None
+    seed = str(stored or os.environ.get("PYTHONHASHSEED"))
+    return seed if seed.isascii() and seed.isdigit() and int(seed) < 1 << 32 else "0"
 
 
 def script_fingerprint(script: Sequence[str]) -> str:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
 from pathlib import Path
@@ -174,7 +175,7 @@ def plan_peers(
     workers = [f"{'worker' if dedicated else 'peer'}-{index}" for index in range(count)]
     gpus = _local_gpus(settings, (slot + 1) * count) if local and not script else []
     devices = islice(cycle(gpus or [_worker_device(settings)]), slot * count, None)
-    cuda = _cuda_devices(count, launch.gpus) if local and script and launch.gpus else []
+    visible = _script_gpus(count, launch.gpus) if local and script else []
     for index, cores in enumerate(partition_cores(count) if local else [set()] * count):
         threads = settings.device.cores or max(len(cores), 1)
         variables = environment(threads)
@@ -182,7 +183,7 @@ def plan_peers(
             own = to_options({"--run": run, "--directory": None if local else Path.cwd()})
             own += ["--", *script]
             variables |= dict.fromkeys(SCRIPT_THREAD_VARIABLES, str(threads))
-            variables |= {"CUDA_VISIBLE_DEVICES": cuda[index]} if cuda else {}
+            variables |= visible[index] if visible else {}
         else:
             own = ["--roles", "worker" if dedicated else "shard,worker", "--device", next(devices)]
         options = ("worker", "--name", workers[index], *common, *own)
@@ -236,21 +237,52 @@ def _local_gpus(settings: RunSettings, workers: int) -> list[str]:
     return [str(info.index) for info in found if info.type != "numpy"]
 
 
-def _cuda_devices(workers: int, share: float) -> list[str]:
-    """Return each worker's GPU. If ``share`` is a fraction, consecutive workers share a GPU."""
+def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
+    """Return the variable that shows each local worker of a script its own GPU, if it needs one.
+
+    By default the workers take this machine's GPUs in turn. If ``share`` is a fraction, consecutive
+    workers share a GPU, and a shortage of GPUs is an error.
+    """
+    variable, found = _find_gpus()
+    if not share:
+        several = workers > 1 and len(found or ()) > 1
+        return [{variable: gpu} for gpu in islice(cycle(found or ()), workers * several)]
     per_gpu = int(1 / share + 1e-6)
     needed = -(-workers // per_gpu)
-    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
-        found = [name for name in visible.replace(" ", "").split(",") if name not in ("", "-1")]
-    else:  # without NVIDIA's device files, as with ROCm, the number is unknown
-        found = list(map(str, range(len(list(Path("/dev").glob("nvidia[0-9]*"))) or needed)))
+    found = found if found is not None else list(map(str, range(needed)))
     if len(found) < needed:
         raise UserError(
             f"{pluralize(workers, 'worker')} with --gpus {share:g} need "
             f"{pluralize(needed, 'GPU')}, and this machine offers {len(found)}: start fewer, or "
             "share them with a fraction such as --gpus 0.5"
         )
-    return [found[index // per_gpu] for index in range(workers)]
+    return [{variable: found[index // per_gpu]} for index in range(workers)]
+
+
+def _find_gpus() -> tuple[str, list[str] | None]:
+    """Return the variable that selects this machine's GPUs, and their names in it; None if unknown.
+
+    The GPUs are counted in the kernel's files, because the driver imports no framework.
+    """
+
+    def count(pattern: str, accepts: Callable[[str], bool]) -> int:
+        with contextlib.suppress(OSError):
+            return sum(
+                accepts(file.read_text().strip()) for file in Path("/sys/class").glob(pattern)
+            )
+        return 0
+
+    counts = {
+        # ROCm reads both of these, and prefers the first. Its CPUs are nodes with the ID 0.
+        "HIP_VISIBLE_DEVICES": count("kfd/kfd/topology/nodes/*/gpu_id", "0".__ne__),
+        "CUDA_VISIBLE_DEVICES": len(list(Path("/dev").glob("nvidia[0-9]*"))),
+        "ZE_AFFINITY_MASK": count("drm/renderD*/device/vendor", "0x8086".__eq__),
+    }
+    for variable in filter(os.environ.__contains__, counts):
+        names = os.environ[variable].replace(" ", "").split(",")
+        return variable, [name for name in names if name not in ("", "-1")]
+    variable = max(sorted(counts), key=counts.__getitem__)  # not a lone integrated GPU
+    return variable, list(map(str, range(counts[variable]))) or None
 
 
 def _inherited_keys(settings: RunSettings) -> dict[str, object]:

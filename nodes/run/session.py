@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
@@ -65,8 +65,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T", bound=Task)
 STOPPED_EARLY = "stopped before the run started"
-DEFAULT_MAX_RESTARTS = 3
-"""The default of ``train.max_restarts`` for a run that starts its own shards."""
 
 
 @contextlib.contextmanager
@@ -109,6 +107,9 @@ class Session(ABC, Generic[T]):
         directory: The run's local directory.
         location: Where the run is kept: its URL if it has one, and otherwise `directory`.
     """
+
+    MAX_RESTARTS, MAX_RESTARTS_IN_CLUSTER = 3, 0
+    """The defaults of ``train.max_restarts`` for a run that starts its own shards, and for others."""
 
     def __init__(
         self,
@@ -296,6 +297,7 @@ class Session(ABC, Generic[T]):
         peer: Peer,
         listener: StateListener,
         peers: LaunchedPeers | None = None,
+        on_driver: Callable[[Driver], None] = lambda _: None,
     ) -> None:
         """Drive a run to its end, with a new attempt whenever slices are lost.
 
@@ -305,6 +307,7 @@ class Session(ABC, Generic[T]):
             peer: The driver's running peer.
             listener: Called with each state of the run.
             peers: The peers that the run has started; None to train on the cluster's own workers.
+            on_driver: Called with the driver of each attempt before it starts.
         """
         from nodes.run.joined import spec_for_cluster  # slow to import
         from paramserver.training import Driver, drive
@@ -319,6 +322,7 @@ class Session(ABC, Generic[T]):
 
         def on_attempt(driver: Driver) -> None:
             self._driver, page.waits_for = driver, driver.waits_for
+            on_driver(driver)
             if peers is not None:
                 peers.begin_attempt(driver)
                 page.waits_for = lambda: peers.supervisor.waits_for or driver.waits_for()
@@ -332,7 +336,7 @@ class Session(ABC, Generic[T]):
             spec, check = peers.spec(plan), peers.supervisor.check
             driver = Driver(plan, spec, peer, self.directory, on_state, check)
         if (restarts := settings.train.max_restarts) is None:
-            restarts = DEFAULT_MAX_RESTARTS if self._own_cluster else 0
+            restarts = self.MAX_RESTARTS if self._own_cluster else self.MAX_RESTARTS_IN_CLUSTER
         await drive(driver, self.result, on_attempt, restarts=restarts)
 
 

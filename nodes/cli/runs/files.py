@@ -151,7 +151,7 @@ def export(
         paramserver runs export runs/NAME
     """
     from nodes.builtin import save_recipe_model
-    from nodes.frameworks import save_script_model
+    from nodes.frameworks import export_script_model
 
     checkpoint = load_latest(
         parse_path(run) if "/" in run or Path(run).is_dir() else parse_run(run)[1]
@@ -165,8 +165,10 @@ def export(
         raise UserError(f"--output {path}: must end in .safetensors")
     if output is not None and path.exists():
         raise UserError(f"--output {path}: already exists: delete it, or choose another name")
-    save = save_script_model if checkpoint.spec.runs_script else save_recipe_model
-    run_loop(export_model(checkpoint, path, save))
+    if checkpoint.spec.runs_script:
+        export_script_model(checkpoint, path)
+    else:
+        run_loop(export_model(checkpoint, path, save_recipe_model))
     source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step}
     print_result({"model_file": str(path), **source}, [str(path)], json_=json_)
 

@@ -4,6 +4,7 @@ The driver never imports the script or its framework. It learns what the script 
 reports. Starting the cluster and driving the run are inherited from `nodes.run.session`.
 
 - `session` leads a run from the start of its workers to the end of the script. Start reading there.
-- `service` answers the workers' requests, and waits for the workers before and after training.
-- `roster` tracks the state of each worker, and decides what the worker must do next. It does no I/O.
+- `service` answers the workers' reports, and waits for the workers before and after training.
+- `states` receives the script's state from the main worker, and serves it to joining workers.
+- `roster` tracks the state of each worker, and decides whose output is shown. It does no I/O.
 """

@@ -1,13 +1,23 @@
-"""Tracks the state of a script's workers, and decides what each must do next. It does no I/O."""
+"""Tracks a script's workers: whose output the user sees, and which failures end the run. No I/O.
+
+All workers print nearly the same lines, so the user sees those of one *speaker*. That is the first
+launched worker that prints anything, and later always the main worker. Each line has a position, which
+consists of the script's step and the line's number within that step. A line is shown only if it comes
+after the last one that was shown. A new speaker therefore neither repeats its predecessor, nor what it
+has printed on its own way from the script's top.
+
+For example, the main worker prints line 0 of step 40 and dies. Its successor has kept its own recent
+lines, and sends them all. Those up to line 0 of step 40 are dropped, and the rest are shown.
+"""
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.messages import Line, ReportScript, ScriptDirective, ScriptEnd
+from nodes.frameworks.messages import SETUP, Line, ReportScript, ScriptDirective, ScriptEnd
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError, error_class
 from paramserver.peer import Verdict
 from paramserver.scheduler import RunDocument
@@ -23,17 +33,15 @@ MAX_KEPT_LINES = 200
 """The number of output lines that are kept for each worker, to be shown if it fails to start."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class ScriptWorker:
     """The driver's record of one process that executes the script. Times are in seconds.
 
     Attributes:
         report: The worker's latest report.
         seen_at: The time at which that report arrived.
-        lines: The number of output lines that have arrived from the worker.
         unshown: The worker's latest output lines that the user has not been shown.
-        accepted_at: The time at which the worker reached its loop with a description that matches the
-            run's, or None if it has not done so yet.
+        accepted_at: The time at which the worker called ``prepare``, or None if it has not done so yet.
         accepted_step: The run's step at that time.
         worked: True once it has contributed to a step.
         dismissal: The reason why the worker must exit, or None if it may continue.
@@ -43,7 +51,6 @@ class ScriptWorker:
 
     report: ReportScript
     seen_at: float
-    lines: int = 0
     unshown: deque[Line] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_LINES))
     accepted_at: float | None = None
     accepted_step: int = 0
@@ -58,10 +65,8 @@ class Roster:
 
     Args:
         run: The run's name.
-        launched: The names of the workers that the driver starts.
-        host: The name of the driver's machine.
-        saved: The description in the checkpoint to resume from, if any.
-        diloco: True if the run's mode is "diloco".
+        launched: The names of the workers that the driver starts. An error in one of them can fail the
+            run, whereas an error in a worker that was started by hand only removes that worker.
 
     Attributes:
         workers: The most recently started process for each worker name.
@@ -69,32 +74,20 @@ class Roster:
         messages: The lines to show to the user. The caller removes the lines that it has shown.
         error: The error with which the run must fail, or None.
         last_failure: The latest error of a launched worker.
-        finisher: The worker that runs the code after the loop.
-        completed: True once the finisher has completed that code.
     """
 
-    def __init__(
-        self,
-        run: str,
-        launched: Collection[str],
-        host: str,
-        saved: Description | None = None,
-        *,
-        diloco: bool = False,
-    ) -> None:
-        self._diloco = diloco
-        self._run, self._launched, self._host, self._saved = run, launched, host, saved
+    def __init__(self, run: str, launched: Collection[str]) -> None:
+        self._run, self._launched = run, launched
         self.workers: dict[str, ScriptWorker] = {}
         self.description: Description | None = None
         self.messages: list[Line] = []
         self.error: ParamserverError | None = None
         self.last_failure: ParamserverError | None = None
-        self.finisher: ScriptWorker | None = None
-        self.completed = False
         self._steps: int | None = None  # None until the run has started
-        self._speaker: str | None = None
-        self._shown: deque[Line] = deque(maxlen=MAX_KEPT_LINES)
-        self._tracebacks: deque[str] = deque(maxlen=MAX_KEPT_LINES)
+        self._speaker: ScriptWorker | None = None
+        self._position = SETUP, -1  # of the last line that was shown
+        self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
+        self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
         self._failures: Counter[str] = Counter()
         self._dismissal: ScriptEnd | None = None
 
@@ -106,27 +99,21 @@ class Roster:
         Raises:
             NotReady: There are too many workers.
         """
-        worker = self._find(report, now)
-        if worker is None:
-            return self._exit(ScriptEnd(TryAgain.exit_code, f"another {report.name} has started"))
+        if (worker := self._find(report, now)) is None:
+            replaced = ScriptEnd(TryAgain.exit_code, f"another {report.name} has started")
+            return ScriptDirective(end=replaced)
         if not worker.gone:
-            worker.report, worker.seen_at = report, now
-            self._record_lines(worker)
-            if description is not None and worker.accepted_at is None and worker.dismissal is None:
+            was_main, worker.report, worker.seen_at = worker.report.main, report, now
+            self._record_lines(worker, promoted=report.main and not was_main)
+            if description is not None and worker.accepted_at is None:
                 self._record_description(worker, description, now)
-            if report.end is not None:
-                self._record_end(worker, report.end, now)
-        if (dismissal := worker.dismissal or self._dismissal) is not None:
-            worker.gone = True
-            return self._exit(dismissal)
-        if worker is self.finisher:
-            return ScriptDirective(self._run, "finish")
-        if worker.accepted_at is None:
-            return ScriptDirective(self._run, "wait", diloco=self._diloco)
-        return ScriptDirective(self._run, "train")
-
-    def _exit(self, end: ScriptEnd) -> ScriptDirective:
-        return ScriptDirective(self._run, "exit", end.exit_code, end.error)
+            if report.end is not None and worker.dismissal is None:
+                worker.dismissal, worker.final = report.end, not report.end.exit_code
+                if report.end.exit_code:
+                    self._record_failure(worker, report.end, now)
+        end = worker.dismissal or self._dismissal
+        worker.gone = worker.gone or end is not None
+        return ScriptDirective(worker.accepted_at is not None, end)
 
     def _find(self, report: ReportScript, now: float) -> ScriptWorker | None:
         """Return the record of the process that sent a report, creating the record if necessary.
@@ -139,7 +126,7 @@ class Roster:
         if old is not None and old.report.incarnation > report.incarnation and not old.gone:
             return None
         if old is not None:
-            self.presume_dead(old, "was restarted")
+            old.gone = True
         elif len(self.workers) >= MAX_WORKERS:
             recent = {name: one for name, one in self.workers.items() if now - one.seen_at < RECENT}
             self.workers = {
@@ -147,85 +134,63 @@ class Roster:
             }
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
-        worker = self.workers[report.name] = ScriptWorker(report, now)
+        worker = self.workers[report.name] = ScriptWorker(replace(report, main=False), now)
         return worker
 
-    def _record_lines(self, worker: ScriptWorker) -> None:
-        """Queue a worker's new output lines for the user, or keep them in case the worker fails.
-
-        All workers print nearly the same lines, so the user sees the output of only one worker. Before
-        training, that is the first launched worker that prints anything. After training, it is the
-        worker that runs the rest of the script.
-        """
-        report = worker.report
-        lines = report.lines[max(worker.lines - report.first_line, 0) :]
-        worker.lines = max(worker.lines, report.first_line + len(report.lines))
-        if lines and self._speaker is None and self._steps is None and self._is_own(worker):
-            self._speaker = report.name
-        if worker is self.finisher or (report.name == self._speaker and self._steps is None):
-            self.messages += lines
-            self._shown.extend(lines)
-        else:
-            worker.unshown.extend(lines)
-
-    def _is_own(self, worker: ScriptWorker) -> bool:
-        """Return True if the driver launched this worker.
-
-        An error in a launched worker can fail the run. An error in a worker that was started by hand
-        only removes that worker.
-        """
-        return worker.report.name in self._launched
-
-    def _record_description(
-        self, worker: ScriptWorker, description: Description, now: float
-    ) -> None:
-        known, resuming = self.description or self._saved, self.description is None
-        if self.description is None and not self._is_own(worker):
-            return  # the worker sends its description again with its next report
-        difference = description.first_difference(known, resuming) if known is not None else None
-        if difference is None:
-            self.description = self.description or description
-            worker.accepted_at, worker.accepted_step = now, self._steps or 0
+    def _record_lines(self, worker: ScriptWorker, *, promoted: bool) -> None:
+        """Queue a worker's new lines for the user, or keep them in case it fails or takes over."""
+        report, speaker = worker.report, self._speaker
+        vacant = (speaker is None or speaker.gone) and self._position[0] == SETUP
+        if promoted or (vacant and report.name in self._launched and report.lines):
+            self._speaker = worker
+        if worker is not self._speaker:
+            worker.unshown.extend(report.lines)
             return
-        what = "the checkpoint" if resuming else f"run {self._run}"
-        worker.dismissal = ScriptEnd(
-            UserError.exit_code, f"the script does not match {what}: {difference}"
-        )
-        self._record_failure(worker, worker.dismissal, now)
+        for line in (*worker.unshown, *report.lines):
+            if (line.step, line.number) > self._position:
+                self._position = line.step, line.number
+                self._shown.append(line.text)
+                self.messages.append(line)
+        worker.unshown.clear()
 
-    def _record_end(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        worker.gone, worker.dismissal = True, end
-        if end.exit_code:
-            self._record_failure(worker, end, now)
-        else:
-            worker.final, self.completed = True, self.completed or worker is self.finisher
+    @property
+    def status(self) -> str:
+        """The progress bars of the speaker or, before training, of any worker that shows one."""
+        others = self.workers.values() if self._steps is None else ()
+        bars = (one.report.status for one in (self._speaker, *others) if one and not one.gone)
+        return next(filter(None, bars), "")
+
+    def begin_attempt(self) -> None:
+        """Show the lines of the steps that a new attempt repeats, but not the script's setup again."""
+        self._position = min(self._position, (0, -1))
+
+    def _record_description(self, worker: ScriptWorker, new: Description, now: float) -> None:
+        if self.description is None and worker.report.name not in self._launched:
+            return  # the worker sends its description again with its next report
+        known = self.description = self.description or new
+        for key in ("framework", "parameters", "microbatches", "rows"):
+            if (own := getattr(new, key)) != (expected := getattr(known, key)):
+                difference = f"it has {key} = {own}, and the run has {expected}"
+                error = f"the script does not match run {self._run}: {difference}"
+                worker.dismissal = ScriptEnd(UserError.exit_code, error)
+                self._record_failure(worker, worker.dismissal, now)
+                return
+        worker.accepted_at, worker.accepted_step = now, self._steps or 0
 
     def _record_failure(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        name, own, mistake = (
-            worker.report.name,
-            self._is_own(worker),
-            end.exit_code == UserError.exit_code,
-        )
+        name, mistake = worker.report.name, end.exit_code == UserError.exit_code
+        own, accepted = name in self._launched, worker.accepted_at is not None
         if self.error is not None or self._dismissal is not None:
             worker.final = True
             return
-        if own and worker.accepted_at is None:
-            self.messages += [line for line in worker.unshown if line not in self._shown]
-            self._shown.extend(worker.unshown)
-        # Each traceback is shown once. Only the frames are compared, because the message may vary.
-        frames = [line for line in end.traceback.splitlines() if line.startswith('  File "')]
-        if end.traceback and (key := "\n".join(frames)) not in self._tracebacks:
-            self._tracebacks.append(key)
-            self._say(f"{name}: {end.traceback.rstrip()}")
-        kind = error_class(end.exit_code)
-        if worker is self.finisher:
-            worker.final = True
-            self.error = kind(f"the code after the loop failed on {name}: {end.error}")
-            return
-        error = kind(f"{name}: {end.error}")
+        if own and not accepted:
+            self.messages += [line for line in worker.unshown if line.text not in self._shown]
+            self._shown.extend(line.text for line in worker.unshown)
+        recurs = self._record_exception(worker, end)
+        error = error_class(end.exit_code)(f"{name}: {end.error}")
         if not own:
             self._say(f"{name} has left the run: {end.error}")
-        elif mistake if worker.accepted_at is not None else self._steps is None:
+        elif mistake or recurs if accepted else self._steps is None:
             worker.final, self.error = True, error
         else:
             if worker.worked and now - (worker.accepted_at or 0.0) >= HEALTHY_AFTER:
@@ -236,6 +201,23 @@ class Roster:
                 worker.final = True
                 times = "" if mistake else f", {MAX_FAILURES} times in a row"
                 self._say(f"{name} failed ({end.error}){times}: not restarting it")
+
+    def _record_exception(self, worker: ScriptWorker, end: ScriptEnd) -> bool:
+        """Show a new traceback, and return True if restarts cannot get the run past this failure.
+
+        That is the case if the script has failed in the same place and step before, and either no other
+        worker is left, or both failures were in a main worker, which runs code that the others skip.
+        Only the frames of tracebacks are compared, because the message may vary.
+        """
+        frames = [line for line in end.traceback.splitlines() if line.startswith('  File "')]
+        report, place = worker.report, "\n".join(frames) or end.error
+        if end.traceback and all(place != one[0] for one in self._exceptions):
+            self._say(f"{report.name}: {end.traceback.rstrip()}")
+        earlier = [main for *where, main in self._exceptions if where == [place, report.step]]
+        self._exceptions.append((place, report.step, report.main))
+        others = [one for one in self.live(worker.seen_at) if one is not worker]
+        is_last = all(one.report.step == SETUP for one in others)
+        return bool(earlier) and (is_last or (report.main and any(earlier)))
 
     def _say(self, text: str) -> None:
         self.messages.append(Line("stderr", text))
@@ -255,7 +237,7 @@ class Roster:
         Returns:
             "final" if the peer must not be restarted. Otherwise, "healthy" if the worker contributed to
             a step, and "crashed" if it did not. The result is None for a shard, and for a worker that
-            exited before it reached its loop while the run had not started.
+            exited before it called ``prepare`` while the run had not started.
         """
         worker = self.workers.get(name)
         if self._dismissal is not None or (worker is not None and worker.final):
@@ -274,39 +256,12 @@ class Roster:
 
     @property
     def ready(self) -> int:
-        """The number of live workers, launched by the driver, that have reached their training loop."""
+        """The number of live workers, launched by the driver, that have called ``prepare``."""
         workers = self.workers.values()
         return sum(
-            one.accepted_at is not None and not one.gone and self._is_own(one) for one in workers
+            one.accepted_at is not None and not one.gone and one.report.name in self._launched
+            for one in workers
         )
-
-    def choose_finisher(self, now: float) -> bool:
-        """Pick the worker that runs the code after the loop, unless one has been picked already.
-
-        A worker on the driver's machine is preferred, because the files that the script writes are most
-        useful there. The method returns True if this call picked a worker.
-        """
-        ready = [one for one in self.live(now) if one.accepted_at is not None]
-        if self.finisher is not None or not ready:
-            return False
-        self.finisher = min(
-            ready,
-            key=lambda one: (one.report.host != self._host, not self._is_own(one), one.report.name),
-        )
-        return True
-
-    def presume_dead(self, worker: ScriptWorker, reason: str) -> None:
-        """Treat a worker as dead. If it reports again after all, it is told to exit."""
-        if not worker.gone:
-            worker.gone = True
-            worker.dismissal = ScriptEnd(
-                TryAgain.exit_code, f"this worker was replaced: it {reason}"
-            )
-            if worker is self.finisher:
-                self.finisher = None
-                self._say(
-                    f"{worker.report.name} {reason}: another worker runs the code after the loop"
-                )
 
     def dismiss(self, end: ScriptEnd) -> None:
         """Make the driver answer all further reports of workers with an instruction to exit."""

@@ -1,42 +1,38 @@
-"""Answers the requests of a script's workers, and waits for the workers before and after training."""
+"""Answers the reports of a script's workers, and waits for the workers before and after training."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
-import re
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.messages import (
+    ADD_PREPARE,
     MAX_DESCRIPTION_BYTES,
-    FetchFinalWeights,
-    FetchModelFile,
-    FinalWeights,
+    SETUP,
+    FindScriptRun,
     Line,
-    ModelFilePart,
     ReportScript,
     ScriptEnd,
+    ScriptSetup,
 )
-from paramserver.base import LEAVE_TIMEOUT, POLL_INTERVAL, Floats, Notifier, PauseAwareClock, echo
-from paramserver.cluster import has_exited
+from paramserver.base import LEAVE_TIMEOUT, Notifier, PauseAwareClock, echo
 from paramserver.config import parse_strict
-from paramserver.errors import BadMessage, InvalidDocument, NotReady, TryAgain, Unsupported
+from paramserver.errors import BadMessage, InvalidDocument, Unsupported
+from paramserver.monitor import ProgressDisplay
 from paramserver.peer import Peer, Supervisor
-from paramserver.rpc import Request, Response, byte_view, collect_handlers, handles
+from paramserver.rpc import Request, Response, collect_handlers, handles
 
 CHECK_INTERVAL = 0.1
 FIRST_NOTICE_AFTER, NOTICE_INTERVAL = 10.0, 30.0
-"""Seconds until the first notice that a script is slow to reach its loop, and between such notices."""
+"""Seconds until the first notice that a script has not called ``prepare``, and between such notices."""
 EXIT_TIMEOUT = 30.0
-"""The seconds for which the driver waits for the finisher's process to exit after its script ends.
+"""The seconds for which the driver waits for the workers to exit after their scripts have ended.
 
-Python needs that time to shut down and to flush the script's files.
+Python needs that time to run a script's exit handlers and to flush its files.
 """
-_STYLES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class ScriptService:
@@ -44,11 +40,12 @@ class ScriptService:
 
     Args:
         roster: The state of the workers.
-        run: The run's name.
+        setup: What each worker must know before it starts the script.
         peer: The driver's running peer, which gets this service's handlers.
         supervisor: Restarts the launched workers.
         launched: The names of the launched workers.
         show: Writes a line for the user. It may block.
+        progress: Shows the script's progress bars.
 
     Attributes:
         changes: Notified after each report.
@@ -57,16 +54,15 @@ class ScriptService:
     def __init__(
         self,
         roster: Roster,
-        run: str,
+        setup: ScriptSetup,
         peer: Peer,
         supervisor: Supervisor,
         launched: frozenset[str],
         show: Callable[[Line], None],
+        progress: ProgressDisplay,
     ) -> None:
-        self._roster, self._run, self._peer = roster, run, peer
+        self._roster, self._setup, self._peer, self._progress = roster, setup, peer, progress
         self._supervisor, self._launched, self._show = supervisor, launched, show
-        self._weights: Floats | None = None
-        self._model_file: Path | None = None
         self._showing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), peer.config.cluster.timeout)
@@ -76,39 +72,25 @@ class ScriptService:
     def _now(self) -> float:
         return self._clock.read(self._loop.time())
 
+    def _check_run(self, run: str | None) -> None:
+        if run not in (None, self._setup.run):
+            raise Unsupported(f"this peer does not drive run {run!r}")
+
+    @handles(FindScriptRun)
+    def _find(self, request: Request[FindScriptRun]) -> Response:
+        self._check_run(request.message.run)
+        return Response(self._setup)
+
     @handles(ReportScript)
     async def _report(self, request: Request[ReportScript]) -> Response:
-        if request.message.run not in (None, self._run):
-            raise Unsupported(f"this peer does not drive run {request.message.run!r}")
+        self._check_run(request.message.run)
         description = _parse(request.body) if request.body else None
         directive = self._roster.record(request.message, description, self._now())
+        self._progress.show_script_status(self._roster.status)
         self.changes.notify()
         if self._roster.messages:
             await self._flush()  # a stalled reader slows the reports, not the event loop
         return Response(directive)
-
-    @handles(FetchFinalWeights)
-    def _fetch(self, request: Request[FetchFinalWeights]) -> Response:
-        start, count = request.message.start, request.message.count
-        if self._weights is None or start + count > self._weights.size:
-            raise Unsupported(f"run {self._run} has no such final weights")
-        self._record_fetch()
-        return Response(FinalWeights(), [byte_view(self._weights[start : start + count].data)])
-
-    @handles(FetchModelFile)
-    async def _fetch_file(self, request: Request[FetchModelFile]) -> Response:
-        if self._model_file is None:
-            raise Unsupported(f"run {self._run} has no final model")
-        self._record_fetch()
-        return await asyncio.to_thread(_read_part, self._model_file, request.message)
-
-    def _record_fetch(self) -> None:
-        """Treat a download request as a heartbeat of the worker that runs the code after the loop.
-
-        That worker sends no reports while it downloads the final model, and would otherwise seem dead.
-        """
-        if (finisher := self._roster.finisher) is not None:
-            finisher.seen_at = self._now()
 
     async def _flush(self) -> None:
         async with self._showing:
@@ -118,7 +100,12 @@ class ScriptService:
 
     def _write(self, lines: Sequence[Line]) -> None:
         for line in lines:
-            self._show(Line(line.stream, _STYLES.sub("", line.text)))
+            self._show(line)
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the script has failed in a way that restarts cannot fix."""
+        return self._roster.error is not None
 
     def check(self) -> None:
         """Raise an error if the script has failed fatally, or if no worker is left to run it."""
@@ -137,7 +124,7 @@ class ScriptService:
         await self._flush()
 
     async def wait_for_description(self, workers: int) -> Description:
-        """Wait until ``workers`` scripts have reached their training loop, and describe their model.
+        """Wait until ``workers`` scripts have called ``prepare``, and return their description.
 
         The wait has no time limit as long as the workers are alive, because a script may take long to
         load its data.
@@ -146,7 +133,7 @@ class ScriptService:
             ParamserverError: A worker or a shard failed, or two workers have different models.
         """
         roster, started = self._roster, self._now()
-        notice_at = started + FIRST_NOTICE_AFTER
+        notice_at, advised = started + FIRST_NOTICE_AFTER, False
         while True:
             self.check()
             self._supervisor.check()
@@ -157,55 +144,26 @@ class ScriptService:
             if now >= notice_at and slow:
                 notice_at = now + NOTICE_INTERVAL
                 names = ", ".join(sorted(report.name for report in slow))
-                status = _STYLES.sub("", max(report.status for report in slow))
+                status = f": {roster.status.splitlines()[-1]}" if roster.status else ""
                 echo(
-                    f"waiting for {names} to reach the training loop ({now - started:.0f} s so far)"
-                    + (f": {status}" if status else "")
+                    f"waiting for {names} to call prepare() ({now - started:.0f} s so far){status}"
                 )
-            await self._pause()
-
-    async def finish(
-        self, weights: Floats, model_file: Path, on_chosen: Callable[[str], None]
-    ) -> None:
-        """Let one worker run the code after the loop, and wait until that code has completed.
-
-        If the worker dies or stops reporting, another worker takes over.
-
-        Args:
-            weights: The final weights, float32 [table size].
-            model_file: The final model file, from which the worker reads the rows of sparse tables.
-            on_chosen: Called with the name of that worker, and of each one that takes over.
-
-        Raises:
-            ParamserverError: The code after the loop failed, or no worker is left to run it.
-        """
-        roster, self._weights, self._model_file = self._roster, weights, model_file
-        limit, alive_at = self._peer.config.cluster.recovery_timeout, self._now()
-        while not roster.completed:
-            self.check()
-            now = self._now()
-            if self._supervisor.check() or roster.live(now):
-                alive_at = now
-            if roster.choose_finisher(now) and roster.finisher is not None:
-                on_chosen(roster.finisher.report.name)
-            if (worker := roster.finisher) is None:
-                if now - alive_at > 2 * limit:
-                    raise TryAgain(
-                        f"no worker was left to run the code after the loop for {2 * limit:g} s"
+                if roster.description is None and not advised:
+                    advised = True
+                    echo(
+                        f"if the script is training already, each worker trains alone: {ADD_PREPARE}"
                     )
-            elif now - worker.seen_at > limit:
-                roster.presume_dead(
-                    worker, f"was silent for {limit:g} s (cluster.recovery_timeout)"
-                )
-            elif now - worker.seen_at > POLL_INTERVAL / 2 and await has_exited(
-                self._peer.pool, worker.report.name, worker.report.address
-            ):
-                roster.presume_dead(worker, "has died")
             await self._pause()
-        roster.dismiss(ScriptEnd(0))
-        assert roster.finisher is not None
-        name, deadline = roster.finisher.report.name, self._now() + EXIT_TIMEOUT
-        while self._supervisor.is_running(name) and self._now() < deadline:
+
+    async def finish(self) -> None:
+        """Wait until the workers of a completed script have exited, for at most `EXIT_TIMEOUT`."""
+        roster, deadline = self._roster, self._now() + EXIT_TIMEOUT
+        ending = [one for one in roster.workers.values() if one.report.step != SETUP]
+        while self._now() < deadline and any(
+            one in roster.live(self._now())
+            or (one.final and self._supervisor.is_running(one.report.name))
+            for one in ending
+        ):
             await self._pause()
 
     async def dismiss(self, end: ScriptEnd) -> None:
@@ -213,20 +171,8 @@ class ScriptService:
         roster = self._roster
         roster.dismiss(end)
         await self.changes.until(lambda: not roster.live(self._now()), LEAVE_TIMEOUT)
+        self._progress.show_script_status("")
         await self._flush()
-
-
-def _read_part(path: Path, request: FetchModelFile) -> Response:
-    try:
-        with path.open("rb") as file:
-            own = os.fstat(file.fileno())
-            if request.start + request.count > own.st_size:
-                raise BadMessage(f"{path} has only {own.st_size:,} bytes")
-            content = os.pread(file.fileno(), request.count, request.start)
-    except OSError as error:
-        raise NotReady(f"cannot read {path}: {error.strerror}") from None
-    part = ModelFilePart(str(path.absolute()), own.st_size, own.st_ino, own.st_mtime_ns)
-    return Response(part, [memoryview(content)] if content else ())
 
 
 def _parse(body: memoryview) -> Description:

@@ -1,15 +1,21 @@
-"""A worker that executes the user's script: its process, its peer and its training loop.
+"""A worker that executes the user's script: its process, its peer and its `Group`.
 
 The script keeps the main thread, and the peer runs in a background thread. Nothing here depends on a
-framework: `nodes.frameworks.torch` and `nodes.frameworks.jax` add that part. Pulling weights and
-pushing gradients is the job of `paramserver.training.worker`.
+framework. Adding the workers' gradients is the job of `paramserver.training.replica`.
 
-- `loop` has `ScriptRun`, the base class of the adapters, which yields batches. Start reading there.
-- `compute` hands each call of the peer to the script's thread, and explains that hand-over.
-- `process` executes the script and handles signals, forks and the exit.
-- `peer` runs the peer, `link` talks to the driver, and `membership` finds the cluster.
-- `standalone` starts a driver for a script that was started with plain ``python``.
-- `sampling` chooses each microbatch's examples and seeds.
-- `probes` detects workers whose data differ, and `repetition` detects a loop with state of its own.
+- `process` executes the script, and handles signals, forks and the exit. Start reading there.
+- `cluster_group` passes the script's calls to the replica on the peer's thread.
+- `peer` runs the peer, and reports to the driver through `link`, which also carries state files.
+- `membership` finds the cluster, and `restart` executes the process again.
+- `setup` gives all workers the same seeds, and lets one worker per host prepare data first.
 - `output` records what the script prints.
 """
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from nodes.frameworks.worker.setup import current_group, host_first
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -1,54 +1,62 @@
-"""The client through which a script's worker sends requests to its driver."""
+"""The client through which a script's worker sends reports and state files to its driver."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
-import socket
+import secrets
 import tempfile
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
+from xxhash import xxh3_64_intdigest
+
 from nodes.frameworks.messages import (
-    MAX_BYTES_PER_FETCH,
-    MAX_WEIGHTS_PER_FETCH,
-    FetchFinalWeights,
-    FetchModelFile,
-    ModelFilePart,
-    ReportScript,
-    ScriptDirective,
-    ScriptEnd,
+    PIECE_BYTES,
+    FetchState,
+    FindScriptRun,
+    PublishState,
+    PutState,
+    ScriptSetup,
+    StatePiece,
 )
-from nodes.frameworks.worker.output import Output
-from paramserver.base import POLL_INTERVAL, Backoff, Floats, PauseAwareClock, aligned
-from paramserver.checkpoint import MappedRows
-from paramserver.errors import NotReady, RequestFailed, TryAgain, Unsupported
+from paramserver.base import POLL_INTERVAL, Backoff, PauseAwareClock, content_hash
+from paramserver.config import RunSpec
+from paramserver.errors import (
+    BadMessage,
+    NotReady,
+    RequestFailed,
+    StorageFailed,
+    TryAgain,
+    Unsupported,
+)
 from paramserver.peer import Peer
-from paramserver.rpc import RequestMessage, byte_view
+from paramserver.rpc import RequestMessage
+from paramserver.training import SavedState, link
 
 A = TypeVar("A")
 
 
 class DriverLink:
-    """Finds the driver of a script's run, and reports to it.
+    """Finds the driver of a script's run, and sends it requests.
 
     Args:
         peer: The worker's running peer.
         run: The run's name; None for the first run of a script that is found.
-        output: The script's output, whose lines are sent with the reports.
 
     Attributes:
         run: The run's name, once `connect` has returned.
     """
 
-    def __init__(self, peer: Peer, run: str | None, output: Output) -> None:
-        self._peer, self.run, self._output = peer, run, output
+    def __init__(self, peer: Peer, run: str | None) -> None:
+        self._peer, self.run = peer, run
         self._cluster = peer.config.cluster
         self._address = ""
         self._loop = asyncio.get_running_loop()
 
-    async def connect(self) -> ScriptDirective:
+    async def connect(self) -> ScriptSetup:
         """Ask the cluster's drivers until one accepts this worker, and return its reply.
 
         Raises:
@@ -63,7 +71,7 @@ class DriverLink:
                 self._address = peer.join if hosts and peer.join else member.address
                 try:
                     reply = await peer.pool.request(
-                        self._address, self._report(None), timeout=cluster.timeout
+                        self._address, FindScriptRun(self.run), timeout=cluster.timeout
                     )
                 except Unsupported:
                     continue
@@ -79,75 +87,23 @@ class DriverLink:
                 )
             await asyncio.sleep(POLL_INTERVAL / 4)
 
-    def _report(self, end: ScriptEnd | None) -> ReportScript:
-        peer, output = self._peer, self._output
-        lines = output.peek()
-        where = socket.gethostname(), peer.address
-        end = end if len(lines) == len(output) else None  # the driver ignores lines after the end
-        return ReportScript(self.run, *peer.me, *where, output.sent, lines, output.status, end)
-
-    async def report(
-        self, description: bytes = b"", end: ScriptEnd | None = None
-    ) -> ScriptDirective:
-        """Send the script's new output lines to the driver, and return the driver's directive.
-
-        If ``description`` or ``end`` is given, it is sent too. All remaining lines are sent before
-        ``end``.
+    async def request(
+        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
+    ) -> A:
+        """Send a request until the driver replies, and return the reply.
 
         Raises:
             TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
         """
-        while True:
-            report = self._report(end)
-            reply = await self._request(report, description)
-            self._output.acknowledge(len(report.lines))
-            if report.end is end:
-                return reply
-
-    async def fetch_weights(self, size: int) -> Floats:
-        """Download the run's final weights from the driver, as float32 [size]."""
-        weights = aligned(size)
-        for start in range(0, size, MAX_WEIGHTS_PER_FETCH):
-            part = weights[start : start + MAX_WEIGHTS_PER_FETCH]
-            await self._request(FetchFinalWeights(start, part.size), into=byte_view(part.data))
-        return weights
-
-    async def fetch_rows(self) -> dict[str, MappedRows]:
-        """Memory-map the final rows of the sparse tables, and return them by table name.
-
-        The driver's model file is mapped directly if this machine can see it. Otherwise it is first
-        downloaded to a temporary file.
-
-        Raises:
-            NotReady: The temporary file cannot be written. See `report` for the other errors.
-        """
-        model = await self._request(FetchModelFile(0, 0))
-        if await asyncio.to_thread(_is_visible, model):
-            return await asyncio.to_thread(MappedRows.open, Path(model.path), writable=True)
-        buffer = memoryview(bytearray(MAX_BYTES_PER_FETCH))
-        try:
-            with tempfile.TemporaryFile() as file:  # nameless, so it never outlives the process
-                for start in range(0, model.size, len(buffer)):
-                    part = buffer[: model.size - start]
-                    await self._request(FetchModelFile(start, len(part)), into=part)
-                    await asyncio.to_thread(file.write, part)
-                file.flush()
-                return MappedRows.open(Path(f"/dev/fd/{file.fileno()}"), writable=True)
-        except OSError as error:
-            raise NotReady(
-                f"cannot keep the final rows ({model.size:,} bytes) in a temporary file: "
-                f"{error.strerror}; set TMPDIR to a directory with more space"
-            ) from None
-
-    async def _request(
-        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
-    ) -> A:
+        pool = (
+            self._peer.blob_pool if isinstance(message, PutState | FetchState) else self._peer.pool
+        )
         cluster, backoff = self._cluster, Backoff()
         started = self._loop.time()
         clock = PauseAwareClock(started, 2 * cluster.timeout)
         while True:
             try:
-                return await self._peer.pool.request(
+                return await pool.request(
                     self._address,
                     message,
                     [body] if body else (),
@@ -155,6 +111,8 @@ class DriverLink:
                     into=[into] if into is not None else None,
                 )
             except (RequestFailed, NotReady, Unsupported) as error:
+                if isinstance(error, StorageFailed):
+                    raise
                 driver = f"the driver of run {self.run} at {self._address}"
                 refused = isinstance(error.__cause__, ConnectionRefusedError)
                 if refused or isinstance(error, Unsupported):
@@ -166,13 +124,91 @@ class DriverLink:
             await backoff.sleep()
 
 
-def _is_visible(model: ModelFilePart) -> bool:
-    """Return True if the driver's model file is visible here, as on a shared file system."""
-    with contextlib.suppress(OSError, ValueError), open(model.path, "rb") as file:
-        own = os.fstat(file.fileno())
-        return (own.st_size, own.st_ino, own.st_mtime_ns) == (
-            model.size,
-            model.inode,
-            model.modified,
-        )
-    return False
+class WorkerFiles:
+    """Names a worker's state files, which are in the driver's folder if this machine can see that.
+
+    Attributes:
+        shared: True if it can.
+        lock: The lock file that the run's workers on this machine share.
+        fetched_step: The step of the state that was fetched last.
+    """
+
+    def __init__(self, setup: ScriptSetup, worker: str) -> None:
+        self.shared, temporary = os.access(setup.states, os.W_OK), Path(tempfile.gettempdir())
+        self._folder = Path(setup.states) if self.shared else temporary
+        self._prefix = content_hash(f"{setup.states} {worker}".encode())[:16]
+        self.lock = temporary / f"paramserver-{content_hash(setup.states.encode())[:16]}.lock"
+        self.fetched_step = 0
+        self.clear()  # an earlier process of this worker may have been killed
+
+    def new(self) -> Path:
+        """Return a path for a new state file."""
+        return self._folder / f"{self._prefix}-{secrets.token_hex(8)}"
+
+    def clear(self) -> None:
+        """Delete all of the worker's state files."""
+        with contextlib.suppress(OSError):
+            for file in self._folder.glob(f"*{self._prefix}-*"):
+                if file.name.lstrip(".").startswith(self._prefix):
+                    file.unlink(missing_ok=True)
+
+
+@dataclass(frozen=True, slots=True)
+class DriverStore:
+    """The `StateStore` of the attempt ``spec``; see `nodes.frameworks.driver.states`."""
+
+    driver: DriverLink
+    files: WorkerFiles
+    spec: RunSpec
+
+    async def _poll(self, message: PublishState | FetchState) -> StatePiece:
+        while (reply := await self.driver.request(message)).pending:
+            pass
+        return reply
+
+    async def publish(self, state: SavedState) -> None:
+        """See `StateStore.publish`."""
+        name, purposes = state.file.name, (state.generation, state.checkpoint or state.final)
+        try:
+            with state.file.open("rb") as file:
+                size = os.fstat(file.fileno()).st_size
+                for offset in () if self.files.shared else range(0, size, PIECE_BYTES):
+                    piece = await asyncio.to_thread(file.read, PIECE_BYTES)
+                    await self.driver.request(
+                        PutState(name, offset, xxh3_64_intdigest(piece)), piece
+                    )
+            await self._poll(PublishState(self.spec.attempt, name, size, state.step, *purposes))
+        except OSError as error:
+            raise NotReady(f"cannot read the script's state: {error}") from None
+        finally:
+            state.file.unlink(missing_ok=True)
+
+    async def fetch(self, generation: int | None) -> Path | None:
+        """See `StateStore.fetch`."""
+        request = FetchState(self.spec.attempt, generation)
+        if not (state := await self._poll(request)).file:
+            return None
+        self.files.clear()
+        path, self.files.fetched_step = self.files.new(), state.step
+        try:
+            if self.files.shared:
+                await asyncio.to_thread(link, path.with_name(state.file), path)
+            if not path.exists():
+                await self._download(request, state, path)
+        except OSError as error:
+            raise NotReady(
+                f"cannot keep the script's state ({state.size:,} bytes) in {path.parent}: "
+                f"{error.strerror}; set TMPDIR to a directory with more space"
+            ) from None
+        return path
+
+    async def _download(self, request: FetchState, state: StatePiece, path: Path) -> None:
+        buffer = memoryview(bytearray(PIECE_BYTES))
+        with path.open("xb") as file:
+            for offset in range(0, state.size, PIECE_BYTES):
+                piece = buffer[: state.size - offset]
+                part = replace(request, offset=offset, count=len(piece))
+                reply = await self.driver.request(part, into=piece)
+                if (reply.file, reply.checksum) != (state.file, xxh3_64_intdigest(piece)):
+                    raise BadMessage("the script's state was damaged on its way from the driver")
+                await asyncio.to_thread(file.write, piece)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.base import PeerId
+from nodes.frameworks.worker.restart import Restarter
+from paramserver.base import PeerId, new_identity
 from paramserver.cli import listening_toward, without_zookeeper
 from paramserver.config import (
     PeerConfig,
@@ -43,7 +44,8 @@ class Membership(NamedTuple):
 
 def find_membership(
     config: PeerConfig,
-    me: PeerId,
+    restarter: Restarter,
+    name: str | None,
     join: str | None,
     run: str | None,
     lifeline: int | None,
@@ -57,8 +59,11 @@ def find_membership(
         NotReady: No cluster is given and there is no such local run, or its machine is unreachable.
         UserError: The secret is invalid, or several local runs match.
     """
-    info = read_bootstrap_info(lifeline) if lifeline is not None else None
-    info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
+    me, run = new_identity(restarter.name or name, "worker"), restarter.run or run
+    if (info := restarter.bootstrap) is None:
+        info = read_bootstrap_info(lifeline) if lifeline is not None else None
+        info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
+    restarter.name, restarter.bootstrap = me.name, info
     zookeeper = config.cluster.zookeeper.address
     if info is not None and info.join:
         join, secret = info.join, bytes.fromhex(info.secret)

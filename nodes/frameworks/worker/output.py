@@ -1,14 +1,16 @@
-"""Records what a script prints outside its loop, so that the driver can show it."""
+"""Records what a script prints, so that the driver can show it."""
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
+import re
 import sys
 from collections import deque
-from typing import Any, Literal
+from typing import Any
 
-from nodes.frameworks.messages import MAX_LINE_CHARS, MAX_LINES, Line
+from nodes.frameworks.messages import MAX_LINE_CHARS, MAX_LINES, SETUP, Line, Stream
 
 MAX_QUEUED_LINES = 100_000
 MAX_QUEUED_CHARS = 16 << 20
@@ -21,9 +23,13 @@ MAX_REPORT_CHARS = 100_000
 
 A report then stays below 1 MiB, even with one more line, a traceback, and 4 bytes per character.
 """
-MAX_STATUS_CHARS = 100
+MAX_KEPT_LINES = 200
+"""The recent lines that a worker keeps in case it becomes the main worker."""
+MAX_BARS, MAX_BAR_CHARS = 4, 300
 
-Stream = Literal["stdout", "stderr"]
+_UP = b"\x1b[A"
+_MOVES = re.compile(rb"(\n|\r|\x1b\[A)")
+_STYLES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class Output:
@@ -34,14 +40,16 @@ class Output:
 
     Attributes:
         recording: Whether written lines are queued.
-        sent: The number of lines that the driver has acknowledged.
+        step: The `Line.step` of new lines.
     """
 
     def __init__(self) -> None:
-        self.recording, self.sent = True, 0
+        self.recording, self.step = True, SETUP
         self._lines: deque[Line] = deque()
-        self._partial: dict[Stream, bytes] = {"stdout": b"", "stderr": b""}
-        self._written_chars = self._sent_chars = self._dropped = 0
+        self._next = SETUP, 0  # the position of the next line
+        # For each stream, the row with the cursor is last, and the rows below it come before.
+        self._rows: dict[Stream, list[bytes]] = {"stdout": [b""], "stderr": [b""]}
+        self._written_chars = self._taken_chars = self._dropped = 0
 
     def __len__(self) -> int:
         return len(self._lines)
@@ -51,8 +59,7 @@ class Output:
 
         Output that native code writes directly to the file descriptors is not recorded.
         """
-        streams: tuple[Stream, ...] = ("stdout", "stderr")
-        for name in streams:
+        for name in self._rows:
             if isinstance(old := getattr(sys, name), io.TextIOWrapper):
                 old.flush()
                 tee: Any = _Tee(old.fileno(), name, self)
@@ -63,53 +70,76 @@ class Output:
     def write(self, stream: Stream, data: bytes) -> None:
         """Queue the complete lines in ``data``, and keep the rest until its line is complete.
 
-        As on a terminal, a carriage return discards the text before it in the same line.
+        As on a terminal, text after a carriage return replaces the line. Moving the cursor up takes the
+        last line back, which is how tqdm returns from drawing a nested bar.
         """
-        if self.recording:
-            *lines, rest = (self._partial[stream] + data).split(b"\n")
-            self._partial[stream] = rest[rest.rfind(b"\r", 0, -1) + 1 :][:MAX_LINE_CHARS]
-            for line in lines:
-                self._queue(stream, line.rstrip(b"\r").rpartition(b"\r")[2])
+        rows = self._rows[stream]
+        for piece in filter(None, _MOVES.split(data)) if self.recording else ():
+            if piece == b"\n":
+                row, rows[-1] = rows[-1], b""
+                del rows[max(len(rows) - 1, 1) :]
+                self._queue(stream, _text(row))
+            elif piece == _UP:
+                rows.append(self._take_back(stream).encode() + b"\r")
+                del rows[:-MAX_BARS]
+            elif piece != b"\r" and rows[-1].endswith(b"\r"):
+                rows[-1] = piece[:MAX_LINE_CHARS]
+            else:
+                rows[-1] = (rows[-1] + piece)[-MAX_LINE_CHARS:]
 
-    def _queue(self, stream: Stream, line: bytes) -> None:
-        full = self._written_chars - self._sent_chars > MAX_QUEUED_CHARS
+    def _queue(self, stream: Stream, text: str) -> None:
+        full = self._written_chars - self._taken_chars > MAX_QUEUED_CHARS
         if full or len(self._lines) >= MAX_QUEUED_LINES:
             self._dropped += 1
             return
-        text = line.decode(errors="replace")[:MAX_LINE_CHARS]
+        step, number = self._next if self._next[0] == self.step else (self.step, 0)
+        self._next = step, number + 1
         self._written_chars += len(text)
-        self._lines.append(Line(stream, text))
+        self._lines.append(Line(stream, text, step, number))
 
-    def pause(self) -> None:
+    def _take_back(self, stream: Stream) -> str:
+        with contextlib.suppress(IndexError):  # the reader has taken it
+            if self._lines[-1].stream == stream:
+                line = self._lines.pop()
+                self._next = line.step, line.number
+                self._written_chars -= len(line.text)
+                return line.text
+        return ""
+
+    def close(self) -> None:
         """Stop recording the script's output, after queuing any lines that are still incomplete."""
-        for stream, rest in list(self._partial.items()):
-            if rest:
+        for stream, rows in self._rows.items():
+            if _text(rows[-1]).strip():
                 self.write(stream, b"\n")
+        if self.recording and self._dropped:
+            note = f"{self._dropped:,} more lines are only in the worker's log"
+            self._lines.append(Line("stderr", note, *self._next))
         self.recording = False
-        if dropped := self._dropped:
-            self._dropped = 0
-            self._lines.append(
-                Line("stderr", f"{dropped:,} more lines are only in the worker's log")
-            )
 
     @property
     def status(self) -> str:
-        """The incomplete last line, such as a progress bar."""
-        rest = self._partial["stderr"] or self._partial["stdout"]
-        return rest.decode(errors="replace").strip()[:MAX_STATUS_CHARS]
+        """The incomplete lines, such as progress bars."""
+        rows = (_text(row).rstrip() for rows in self._rows.values() for row in rows[::-1])
+        return "\n".join(row[:MAX_BAR_CHARS] for row in rows if row)
 
-    def peek(self) -> list[Line]:
-        """Return the oldest lines, as many as fit into a report."""
+    def take(self) -> list[Line]:
+        """Remove and return the oldest lines, as many as fit into a report."""
         lines, chars = list[Line](), 0
-        while len(lines) < min(len(self._lines), MAX_LINES) and chars < MAX_REPORT_CHARS:
-            lines.append(self._lines[len(lines)])
-            chars += len(lines[-1].text)
+        with contextlib.suppress(IndexError):
+            while len(lines) < MAX_LINES and chars < MAX_REPORT_CHARS:
+                lines.append(self._lines.popleft())
+                chars += len(lines[-1].text)
+        self._taken_chars += chars
         return lines
 
-    def acknowledge(self, count: int) -> None:
-        """Remove the ``count`` oldest lines, which the driver has received."""
-        self.sent += count
-        self._sent_chars += sum(len(self._lines.popleft().text) for _ in range(count))
+    def trim(self) -> None:
+        """Discard all but the last `MAX_KEPT_LINES` lines."""
+        while len(self._lines) > MAX_KEPT_LINES:
+            self._taken_chars += len(self._lines.popleft().text)
+
+
+def _text(row: bytes) -> str:
+    return _STYLES.sub("", row.rstrip(b"\r").decode(errors="replace"))
 
 
 class _Tee(io.FileIO):

@@ -14,132 +14,68 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.messages import ScriptDirective, ScriptEnd
-from nodes.frameworks.worker.compute import ScriptBackend
-from nodes.frameworks.worker.link import DriverLink
+from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDirective, ScriptEnd
+from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.worker.link import DriverLink, DriverStore, WorkerFiles
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.output import Output
-from paramserver.base import POLL_INTERVAL, cancel_and_wait, root_cause, run_loop
-from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
-from paramserver.errors import ParamserverError, TryAgain, error_class
+from nodes.frameworks.worker.restart import Restarter
+from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
+from paramserver.config import SCRIPT_TASK, WorkerScope
+from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.peer import Peer, watch_lifeline
-from paramserver.training import BlobFetcher, Compute, PeerContext, ReportActivity, WorkerRole
+from paramserver.training import Replica, ReplicaRole
 
 log = logging.getLogger(__name__)
 
-REPORT_INTERVAL = 0.2
-"""The seconds between two reports before and after training. In training, `POLL_INTERVAL` applies."""
+REPORT_INTERVAL = 0.1
+"""The seconds between two reports with new output. Without any, `POLL_INTERVAL` applies."""
 EXIT_TIMEOUT = 10.0
 """The seconds after which the process is terminated if its script has failed or was told to exit."""
-LEFT_LOOP_TIMEOUT = 60.0
-"""The seconds after which a script that left its loop early is assumed to have used ``break``.
-
-Until then, the script may still be handling an exception, which it would report itself.
-"""
-LEFT_LOOP = ScriptEnd(
-    2,
-    "the script left the loop over run.batches() early, so the code after it did not have the final "
-    "weights: instead of `break`, pass max_steps= to run.batches()",
-)
-
-
-class _PendingBackend:
-    """A `Backend` whose `build` waits until the script has reached its loop and was accepted."""
-
-    def __init__(self) -> None:
-        self.device, self.kind = "script", ""
-        self._backend: Future[ScriptBackend] = Future()
-
-    def resolve(self, backend: ScriptBackend | None) -> None:
-        """Set the backend to which `build` is forwarded, or make `build` fail if ``backend`` is None.
-
-        Only the first call has an effect.
-        """
-        if backend is None:
-            self._backend.cancel()
-        elif not self._backend.done():
-            self.device, self.kind = backend.device, backend.kind
-            self._backend.set_result(backend)
-
-    def open(self) -> None:
-        pass
-
-    def build(
-        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
-    ) -> tuple[Compute, str]:
-        report("running the script up to its loop")
-        return self._backend.result().build(spec, report, blobs)
-
-
-class _ScriptRole(WorkerRole):
-    """A worker role that can be started and stopped while its peer keeps running."""
-
-    def __init__(self, backend: _PendingBackend, run: str | None) -> None:
-        super().__init__(backend, SCRIPT_TASK, run, exit_on_failure=True)
-        self._pending = backend
-        self._working: asyncio.Task[None] | None = None
-        self._started = asyncio.Event()
-        self._stopped = False
-
-    def start(self, run: str) -> None:
-        self.scope = WorkerScope(SCRIPT_TASK, run)
-        self._started.set()
-
-    async def stop(self) -> None:
-        """Cancel the worker's task without reporting a failure to the scheduler.
-
-        The scheduler would ban a worker that reported a failure.
-        """
-        self._stopped = True
-        if self._working is not None:
-            await cancel_and_wait(self._working)
-
-    async def run(self, peer: PeerContext) -> None:
-        try:
-            await self._started.wait()
-            if not self._stopped:
-                working = self._working = asyncio.create_task(super().run(peer))
-                await asyncio.wait({working})
-                if not working.cancelled():
-                    working.result()
-        finally:
-            await self.stop()
-            self._pending.resolve(None)
 
 
 class WorkerPeer:
-    """Connects the script in this process to its run. Call the methods from the script's thread.
+    """Connects the script in this process to its run.
+
+    The worker's part in the run ends in one of three ways. The script ends, and calls `end`. Or the
+    driver, the run or a signal *dismisses* the worker, whose script then gets `SystemExit` from its
+    next call of the run. Or the worker was evicted, and the peer's thread restarts the process.
 
     Args:
         membership: The settings with which the peer joins the cluster.
-        owned: Whether the process exists for this run only, so that it must exit with the run.
+        restarter: Executes the process again.
 
     Attributes:
         output: The script's lines for the driver.
-        backend: The script's backend, once it has reached its loop.
-        dismissal: How the script must end, if the driver, a signal or a failure has decided that.
-        diloco: True if the run's mode is "diloco"; valid once `start` has returned.
+        dismissal: How the script must end, once that has been decided.
+        on_join: Called on the script's thread once it has joined the other workers.
+        settings: The run's settings; valid once `start` has returned.
+        files: The worker's files; valid once `start` has returned.
     """
 
-    def __init__(self, membership: Membership, *, owned: bool = True) -> None:
-        self._membership, self._owned = membership, owned
+    def __init__(self, membership: Membership, restarter: Restarter) -> None:
+        self._membership, self._restarter = membership, restarter
         self.output = Output()
-        self.backend: ScriptBackend | None = None
         self.dismissal: ScriptEnd | None = None
-        self.diloco = False
+        self.on_join: Callable[[], None] = lambda: None
+        self.settings: ScriptConfig
+        self.files: WorkerFiles
         self._description: Description | None = None
+        self._replica: Replica | None = None
         self._end: ScriptEnd | None = None
-        self._ended = self._finishing = False
+        self._ended = False
         self._leave_code: int | None = None
-        self._left_at: float | None = None
-        self._pending = _PendingBackend()
+        self._restart_with: dict[str, str] | None = None  # the new process's further variables
+        self._reports = 0
         self._connected: Future[str] = Future()
         self._thread = threading.Thread(target=self._main, name="paramserver", daemon=True)
+        self._role = ReplicaRole(membership.run or "")
         self._loop: asyncio.AbstractEventLoop
-        self._role: _ScriptRole
-        self._wake = asyncio.Event()
+        self._link: DriverLink
+        self._wake, self._accepted = asyncio.Event(), asyncio.Event()
 
     def start(self) -> str:
         """Join the cluster, and return the run's name once its driver has replied.
@@ -150,60 +86,71 @@ class WorkerPeer:
         self._thread.start()
         return self._connected.result()
 
-    def enter_loop(self, description: Description, backend: ScriptBackend) -> None:
-        """Record that the script has reached its loop, so that the peer sends its description."""
-        self.output.pause()
-        backend.on_close = self._on_loop_end
-        self.backend, self._description = backend, description
-        if self.dismissal is not None:
-            self._abort(self.dismissal)
-        self._call(self._wake.set)
-
     def leave(self, exit_code: int) -> None:
-        """Ask the peer to finish the current step and then end the script.
-
-        A signal handler may call this.
-        """
+        """Ask the worker to leave the run at its next boundary. A signal handler may call this."""
         self._leave_code = exit_code
-        self._call(self._wake.set)
+        self.call_soon(self._wake.set)
 
     def end(self, end: ScriptEnd | None) -> None:
         """Report how the script has ended, unless ``end`` is None, and leave the cluster."""
         if self._ended:
             return
-        self.output.pause()
+        self.output.close()
         self._end, self._ended = end, True
-        self._call(self._wake.set)
-        cluster = self._membership.config.cluster
-        while self._thread.is_alive():
-            sent = self.output.sent
+        self.call_soon(self._wake.set)
+        cluster, reports = self._membership.config.cluster, -1
+        while self._thread.is_alive() and reports != (reports := self._reports):
             self._thread.join(cluster.recovery_timeout + 2 * cluster.timeout)
-            if self.output.sent == sent:
-                return
 
-    def _on_loop_end(self) -> None:
-        """Stop the worker role, and wait until it has stopped.
-
-        `ScriptBackend.close` calls this method before it fails the open request, so that the worker
-        does not report that failure to the scheduler.
-        """
-        stopped = threading.Event()
-
-        async def stop() -> None:
-            self._left_at = self._loop.time()
-            await self._role.stop()
-            stopped.set()
-
-        if threading.current_thread() is not self._thread:  # the garbage collector runs anywhere
-            self._call(lambda: asyncio.run_coroutine_threadsafe(stop(), self._loop))
-            while not stopped.wait(REPORT_INTERVAL) and self._thread.is_alive():
-                pass
-
-    def _call(self, callback: Callable[[], object]) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop has closed
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` on the peer's event loop, unless that has closed."""
+        with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(callback)
 
+    def on_replica_end(self, reason: ParamserverError) -> None:
+        """Dismiss or restart the worker, whose replica has ended. Any thread may call this."""
+        if isinstance(reason, RunEnded):
+            status = reason.detail.get("status")
+            if status == "left" and self._leave_code is not None:
+                self._dismiss(ScriptEnd(self._leave_code))
+            else:
+                code = TryAgain.exit_code if status in ("stopped", "failed") else 0
+                self._dismiss(ScriptEnd(code, str(reason) if code else ""))
+        elif not isinstance(reason, TryAgain):
+            return  # the script gets this error from its next call
+        elif isinstance(reason, Banned) or self._leave_code is not None:
+            self._dismiss(ScriptEnd(self._leave_code or reason.exit_code, str(reason)))
+        elif self.dismissal is None and not self._ended and self._restart_with is None:
+            self._restart_with = {}
+            self.output.recording = False
+            echo(f"{reason}: starting the script again")
+            self.call_soon(self._wake.set)
+
+    def _dismiss(self, end: ScriptEnd) -> None:
+        """Make the script end, and terminate the process if the script does not end in time.
+
+        A script that has completed the run keeps all the time that its exit handlers need.
+        """
+        if self._ended or self.dismissal is not None:
+            return
+        self.dismissal, self._restart_with = end, None
+        if self.output.step == SETUP:
+            exit_within(2 * REPORT_INTERVAL, end)
+        elif end.exit_code:
+            exit_within(EXIT_TIMEOUT, end)
+
     # The background thread
+
+    async def join(self, description: Description) -> Replica:
+        """Describe the script to the driver, and join the other workers once it has accepted that."""
+        self._description, self._role.device = description, description.device
+        self._wake.set()
+        await self._accepted.wait()
+        replica = self._replica = await self._role.join(
+            partial(DriverStore, self._link, self.files)
+        )
+        self._wake.set()
+        return replica
 
     def _main(self) -> None:
         try:
@@ -219,7 +166,7 @@ class WorkerPeer:
 
     async def _serve(self) -> None:
         config, me, secret, join, run, lifeline, by_hand = self._membership
-        self._loop, self._role = asyncio.get_running_loop(), _ScriptRole(self._pending, run)
+        self._loop = asyncio.get_running_loop()
         # This peer must never become the leader, because the script may hold the GIL for seconds.
         peer = Peer(
             config,
@@ -233,97 +180,105 @@ class WorkerPeer:
         gone = ScriptEnd(TryAgain.exit_code, "the launcher exited")
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = []
+                tasks: list[asyncio.Task[None]] = []
                 if lifeline is not None:
                     watching = watch_lifeline(lifeline, lambda: self._dismiss(gone))
                     tasks.append(group.create_task(watching))
                 async with peer.running():
-                    link = DriverLink(peer, run, self.output)
-                    directive = await link.connect()
-                    members = peer.coordinator.members
-                    if run is None and members.own_info is not None:
-                        await members.register(replace(members.own_info, run=directive.run))
-                    self._role.start(directive.run)
-                    self.diloco = directive.diloco
-                    self._connected.set_result(directive.run)
-                    peer.view.changes.subscribe(self._wake.set)
-                    await self._report(peer, link, group)
+                    await self._connect(peer, run)
+                    try:
+                        await self._report(peer, group, tasks)
+                    finally:
+                        self.files.clear()
                 for task in tasks:
                     task.cancel()
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
+        if self._restart_with is not None:
+            self._restarter.restart(self._restart_with)
 
-    async def _report(self, peer: Peer, link: DriverLink, group: asyncio.TaskGroup) -> None:
-        """Send periodic reports to the driver and obey its replies, until the script ends."""
-        described, draining = False, None
-        while self.dismissal is None:
+    async def _connect(self, peer: Peer, run: str | None) -> None:
+        """Find the driver, and let the script start unless the process needs another hash seed."""
+        self._link = DriverLink(peer, run)
+        setup, members = await self._link.connect(), peer.coordinator.members
+        self._restarter.run, self._role.scope = setup.run, WorkerScope(SCRIPT_TASK, setup.run)
+        self.settings = ScriptConfig.model_validate_json(setup.settings)
+        self.files = WorkerFiles(setup, peer.me.name)
+        if os.environ.get("PYTHONHASHSEED") != setup.hash_seed:
+            self._restart_with = {"PYTHONHASHSEED": setup.hash_seed}
+            return
+        if run is None and members.own_info is not None:
+            await members.register(replace(members.own_info, run=setup.run))
+        self._connected.set_result(setup.run)
+
+    async def _report(
+        self, peer: Peer, group: asyncio.TaskGroup, tasks: list[asyncio.Task[None]]
+    ) -> None:
+        """Send reports to the driver and obey its replies, until the script ends or must restart."""
+        watching = draining = False
+        due, status = 0.0, ""
+        while not self._ended and self._restart_with is None:
+            woken = self._wake.is_set()
             self._wake.clear()
-            if self._ended:
-                if self._end is not None:
-                    await link.report(end=self._end)
-                break
-            if self._has_used_break():
-                await link.report(end=LEFT_LOOP)
-                self._dismiss(LEFT_LOOP)
-                break
-            if self._leave_code is not None and draining is None:
+            if self._replica is not None and not watching:
+                watching = True
+                tasks.append(group.create_task(self._watch(self._replica)))
+            if self._leave_code is not None and not draining:
                 log.info("shutting down gracefully")
-                draining = group.create_task(self._drain(peer, ScriptEnd(self._leave_code)))
-            new = self._description if not described else None
-            body = new.model_dump_json(exclude_defaults=True).encode() if new is not None else b""
-            directive = await link.report(body)
-            described = directive.action != "wait"
-            await self._follow(directive, link)
-            training = described and link.run in peer.view.map.runs
-            if not self.output and self.dismissal is None:
+                draining = True
+                tasks.append(group.create_task(self._drain(peer, ScriptEnd(self._leave_code))))
+            if not (speaks := self._speaks):
+                self.output.trim()
+            news = speaks and (self.output or status != (status := self.output.status))
+            waiting = self._description is not None and not self._accepted.is_set()
+            if woken or news or waiting or self._loop.time() >= due:
+                due = self._loop.time() + POLL_INTERVAL
+                if (await self._send(None)).end is not None:
+                    return
+            if not (speaks and len(self.output) > MAX_LINES):
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_INTERVAL if training else REPORT_INTERVAL):
+                    async with asyncio.timeout(REPORT_INTERVAL):
                         await self._wake.wait()
-        if draining is not None:
-            draining.cancel()
+        while self._speaks and self.output and (await self._send(None)).end is None:
+            pass
+        if self._connected.done():  # before a restart, this learns whether the run is over
+            await self._send(self._end)
+        if self._replica is not None and self._end is not None and self._end.exit_code:
+            await self._replica.fail(self._end.error)
 
-    def _has_used_break(self) -> bool:
-        if self.backend is None or self.backend.state != "left" or self._left_at is None:
-            return False
-        return self._loop.time() - self._left_at > LEFT_LOOP_TIMEOUT
+    @property
+    def _speaks(self) -> bool:
+        """True if the driver may want this worker's output."""
+        return self._replica is None or self._replica.is_main
+
+    async def _send(self, end: ScriptEnd | None) -> ScriptDirective:
+        """Send one report, and dismiss the worker if the reply says so."""
+        output, speaks, body = self.output, self._speaks, b""
+        if self._description is not None and not self._accepted.is_set():
+            body = self._description.model_dump_json(exclude_defaults=True).encode()
+        report = ReportScript(
+            self._link.run or "",
+            *self._membership.me,
+            main=speaks and self._replica is not None,
+            step=output.step,
+            lines=output.take() if speaks else [],
+            status=output.status if speaks else "",
+            end=end,
+        )
+        directive = await self._link.request(report, body)
+        self._reports += 1
+        if directive.end is not None:
+            self._dismiss(directive.end)
+        elif directive.accepted:
+            self._accepted.set()
+        return directive
+
+    async def _watch(self, replica: Replica) -> None:
+        self.on_replica_end(await replica.ended())
 
     async def _drain(self, peer: Peer, end: ScriptEnd) -> None:
         await peer.drain()
         self._dismiss(end)
-
-    async def _follow(self, directive: ScriptDirective, link: DriverLink) -> None:
-        backend, description = self.backend, self._description
-        if directive.action == "exit":
-            self._dismiss(ScriptEnd(directive.exit_code, directive.reason))
-        elif directive.action == "train" and backend is not None:
-            self._pending.resolve(backend)
-        elif directive.action == "finish" and not self._finishing and self._leave_code is None:
-            assert backend is not None
-            assert description is not None
-            weights = await link.fetch_weights(description.size)
-            rows = await link.fetch_rows() if description.rows else {}
-            self._finishing = self.output.recording = True
-            backend.finish(weights, rows)
-
-    def _dismiss(self, end: ScriptEnd) -> None:
-        """Make the script end, by raising an exception from its loop.
-
-        If the process exists only for this run, it is also terminated after a timeout, in case the
-        script is not in its loop or ignores the exception.
-        """
-        if self._ended or self.dismissal is not None:
-            return
-        self.dismissal = end
-        self._wake.set()
-        in_loop = self.backend is not None and not self._finishing
-        self._abort(end)
-        if self._owned:
-            exit_within(EXIT_TIMEOUT if in_loop else REPORT_INTERVAL, end)
-
-    def _abort(self, end: ScriptEnd) -> None:
-        if self.backend is not None:
-            error = error_class(end.exit_code)(end.error)
-            self.backend.abort(SystemExit(end.exit_code) if self._owned else error)
 
 
 def exit_within(seconds: float, end: ScriptEnd) -> None:

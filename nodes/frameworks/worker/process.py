@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import gc
-import io
 import logging
 import os
 import signal
@@ -18,68 +16,38 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
-from nodes.frameworks.description import Description
-from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
-from nodes.frameworks.worker.compute import ScriptBackend
+from nodes.frameworks.messages import ADD_PREPARE, MAX_TRACEBACK_CHARS, ScriptEnd
+from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.membership import Membership
-from nodes.frameworks.worker.peer import EXIT_TIMEOUT, LEFT_LOOP, WorkerPeer, exit_within
-from nodes.frameworks.worker.standalone import train_standalone
+from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
+from nodes.frameworks.worker.restart import Restarter
+from nodes.frameworks.worker.setup import set_up
 from paramserver.base import TERMINATION_SIGNALS, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
+from paramserver.cluster import use_private_jitter
 from paramserver.errors import NotReady, UserError
 from paramserver.peer import die_with_parent
 
 MAX_ERROR_CHARS = 1000
-_BUFFERED_FILES = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
 _PACKAGES = tuple(
     str(Path(__file__).parents[3] / name) + os.sep for name in ("nodes", "paramserver")
 )
 
-_process: _Process | None = None
 
-
-def join_run(description: Description, backend: ScriptBackend) -> None:
-    """Connect a script's loop to its run, whose peer passes it work from a background thread.
-
-    If the script was started with plain ``python``, this function first starts a driver for it.
-
-    Raises:
-        UserError: The script has already had a loop, or this is one of its child processes.
-        ParamserverError: The script was started by itself, and its own driver did not start.
-    """
-    if _process is None:
-        train_standalone(description, backend)
-    else:
-        _process.enter_loop(description, backend)
-
-
-def uses_diloco() -> bool:
-    """Return True if this process is a worker in a run with the mode "diloco"."""
-    return _process is not None and _process.diloco
-
-
-def exit_if_spare() -> None:
-    """Exit this process at once if training is complete and another worker has finished the script.
-
-    Only one worker runs the code after the training loop. The others exit without raising `SystemExit`,
-    which would run the script's ``finally`` blocks. A block that saves the model would overwrite the
-    other worker's file with older weights.
-    """
-    if _process is not None:
-        _process.exit_if_spare()
-
-
-def run_script(membership: Membership, script: str, arguments: Sequence[str]) -> int:
+def run_script(
+    membership: Membership, restarter: Restarter, script: str, arguments: Sequence[str]
+) -> int:
     """Join a run, execute a script as ``python script arguments`` would, and return the exit code.
 
     Raises:
         ParamserverError: The run cannot be joined.
     """
-    global _process
-    worker = WorkerPeer(membership)
+    use_private_jitter()
+    worker = WorkerPeer(membership, restarter)
     run = worker.start()
     echo(f"{membership.me.name} has joined run {run}")
-    _process = process = _Process(worker, script)
+    group = ClusterGroup(worker)
+    process = _Process(worker, group, script)
     if not os.path.isfile(script):
         error = (
             f"{script} does not exist on {socket.gethostname()}: put it on a shared file system, "
@@ -91,12 +59,15 @@ def run_script(membership: Membership, script: str, arguments: Sequence[str]) ->
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     worker.output.install()
-    adapters = logging.getLogger(__package__)  # their warnings are part of the script's output
+    adapters = logging.getLogger(
+        "nodes.frameworks"
+    )  # their warnings are part of the script's output
     adapters.addHandler(logging.StreamHandler(sys.stderr))
     adapters.propagate = False
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = path = os.path.abspath(script)
+    set_up(group)
     try:
         exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
     except BaseException as error:
@@ -114,9 +85,9 @@ def _add_to_path(directory: Path) -> None:
 class _Process:
     """Manages a worker's process while it runs a script: its signal handlers, forks and exit."""
 
-    def __init__(self, worker: WorkerPeer, script: str) -> None:
+    def __init__(self, worker: WorkerPeer, group: ClusterGroup, script: str) -> None:
         self._worker, self._script, self._pid = worker, script, os.getpid()
-        self.diloco = worker.diloco
+        self._group, worker.on_join = group, self._handle_signals
         self._handlers: dict[signal.Signals, Any] = {}
         self._requests = SignalDebouncer()
         self._signal: signal.Signals | None = None
@@ -124,39 +95,16 @@ class _Process:
         os.register_at_fork(before=self._before_fork, after_in_child=self._after_fork)
         atexit.register(self._at_exit)  # first, so that it runs after the script's own
 
-    def enter_loop(self, description: Description, backend: ScriptBackend) -> None:
-        if os.getpid() != self._pid:
-            raise UserError("run.batches() must be called in the script's own process")
-        if self._worker.backend is not None:
-            raise UserError("a script can have only one loop over run.batches(): split the script")
-        self._worker.enter_loop(description, backend)
+    def _handle_signals(self) -> None:
         if threading.current_thread() is threading.main_thread():
             for number in TERMINATION_SIGNALS:
                 if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None):
                     self._handlers[number] = handler
                     signal.signal(number, self._on_signal)
 
-    def exit_if_spare(self) -> None:
-        if os.getpid() != self._pid or self._worker.dismissal != ScriptEnd(0):
-            return
-        self._worker.end(None)
-        atexit._run_exitfuncs()
-        for file in [one for one in gc.get_objects() if type(one) in _BUFFERED_FILES]:
-            with contextlib.suppress(OSError, ValueError):
-                file.flush()
-        os._exit(0)
-
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        """Handle a termination signal.
-
-        While the script is in its loop, the first signal drains the worker, and a second ends the
-        process at once. After the loop, the signal goes to the handler that the script had before.
-        """
-        backend = self._worker.backend
-        if backend is not None and backend.state != "training" and self._signal is None:
-            self._restore_handlers()
-            signal.raise_signal(number)
-        elif self._requests.is_new(number):
+        """Leave the run at the next boundary on the first signal, and exit at once on the second."""
+        if self._requests.is_new(number):
             if self._signal is not None:
                 exit_by_signal(self._signal)
             self._signal = signal.Signals(number)
@@ -190,15 +138,20 @@ class _Process:
         worker = self._worker
         if os.getpid() != self._pid:
             raise error or SystemExit(0)
-        if worker.backend is not None:
-            worker.backend.close()  # the script may still refer to its iterator
+        returned = error is None or (isinstance(error, SystemExit) and not error.code)
+        if returned and self._group.joined and worker.dismissal is None:
+            try:
+                self._group.end()
+            except BaseException as reason:
+                error = reason
         if isinstance(error, KeyboardInterrupt):
             self._signal = self._signal or signal.SIGINT
+        if worker.dismissal == ScriptEnd(0):
+            with contextlib.suppress(OSError):
+                self._group.lock_file.unlink()
+            return 0
         if worker.dismissal is None and self._signal is None:
-            end = describe_end(
-                error, self._script, worker.backend.state if worker.backend else None
-            )
-            return self.fail(end) if end.exit_code else 0
+            return self.fail(describe_end(error, self._script, joined=self._group.joined))
         worker.end(None)
         if self._signal is not None:
             exit_by_signal(self._signal)
@@ -220,27 +173,25 @@ class _Process:
             self._worker.end(ScriptEnd(0))
 
 
-def describe_end(error: BaseException | None, script: str, state: str | None) -> ScriptEnd:
-    """Return the exit code, error message and traceback that describe how a script has ended.
+def describe_end(error: BaseException | None, script: str, *, joined: bool) -> ScriptEnd:
+    """Return the exit code, error message and traceback that describe how a script has failed.
 
     Args:
         error: The exception that ended it; None if it returned.
         script: Its path.
-        state: The `ScriptBackend.state`, or None if the script has not reached its loop.
+        joined: True if it has called ``prepare``.
     """
     if error is None or isinstance(error, SystemExit):
         code = (error.code if error is not None else 0) or 0
-        if not code and state is not None:
-            return ScriptEnd(0) if state == "completed" else LEFT_LOOP
         how = f"exited with code {code}" if isinstance(code, int) else f"exited ({code})"
-        if state is not None:
+        if joined:
             return ScriptEnd(1, _line(f"{script} {how}"))
         if not code:
-            how = "ended without training: it must iterate over prepare(…).batches(…)"
+            how = f"ended without training: {ADD_PREPARE}"
             return ScriptEnd(UserError.exit_code, _line(f"{script} {how}"))
         usage = code == UserError.exit_code  # as from argparse
         return ScriptEnd(
-            UserError.exit_code if usage else 1, _line(f"{script} {how} before its training loop")
+            UserError.exit_code if usage else 1, _line(f"{script} {how} before it called prepare()")
         )
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__") == __name__:

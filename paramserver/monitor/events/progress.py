@@ -30,8 +30,8 @@ class ProgressDisplay:
     def __call__(self, event: Event) -> None:
         """Display an event."""
 
-    def show_activity(self, activity: str) -> None:
-        """Name what the driver does once the run has finished, such as "finishing the script"."""
+    def show_script_status(self, status: str) -> None:
+        """Show the incomplete lines of a script's output, such as its progress bars; "" erases them."""
 
     def close(self) -> None:
         """Restore the terminal. Safe to call while the context is still open."""

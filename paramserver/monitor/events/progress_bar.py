@@ -15,7 +15,7 @@ from rich.segment import ControlType, Segment
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.base import echo, redirect_echo
+from paramserver.base import echo, escape_controls, redirect_echo
 from paramserver.monitor.events.progress import (
     EventLines,
     ProgressDisplay,
@@ -84,9 +84,9 @@ class TerminalProgress(ProgressDisplay):
         elif event["kind"] == "end":
             self._content.result = event["result"]
 
-    def show_activity(self, activity: str) -> None:
-        """Make ``activity`` the bar's title."""
-        self._content.activity = activity
+    def show_script_status(self, status: str) -> None:
+        """Draw ``status`` above the run's own bar."""
+        self._content.script_status = escape_controls(status)
 
 
 class _Terminal(Console):
@@ -136,7 +136,7 @@ class _Content:
     def __init__(self) -> None:
         self.run: RunDocument | None = None
         self.result: Result | None = None
-        self.activity: str | None = None
+        self.script_status = ""
         self._widths: list[int] = []
 
     def rows(self, columns: int | None) -> int:
@@ -161,6 +161,8 @@ class _Content:
             yield Segment.line()
 
     def _renderables(self, width: int) -> Iterator[ConsoleRenderable]:
+        for line in self.script_status.splitlines():
+            yield Text(line, no_wrap=True, overflow="ellipsis")
         yield self._bar(width)
         if self.run is not None and self.run["steps"]:
             yield from self._metric_lines(self.run, width)
@@ -198,7 +200,7 @@ class _Content:
             return Text(result.status + where, style=f"bold {COLORS.get(result.status, 'red')}")
         if run is None:
             return Text("starting", style="bold")
-        return Text(self.activity or format_activity(run) or format_epoch(run), style="bold")
+        return Text(format_activity(run) or format_epoch(run), style="bold")
 
     def _bar_fields(self) -> dict[str, str]:
         """Return the fields to the right of the bar, in display order."""

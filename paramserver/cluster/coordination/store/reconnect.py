@@ -354,10 +354,19 @@ class SessionKeeper:
             self.session.move(SessionState.EXPIRED)
 
 
+_private: random.Random | None = None
+
+
+def use_private_jitter() -> None:
+    """Stop drawing jitter from Python's global generator, because a user's script depends on it."""
+    global _private
+    _private = random.Random()
+
+
 def backoff(attempt: int, max_delay: float = MAX_RECONNECT_DELAY) -> float:
     """Return a retry delay in seconds: exponential backoff with full jitter, capped at 2 s.
 
     Source: Brooker 2015, "Exponential Backoff and Jitter", AWS Architecture Blog.
     """
     ceiling = min(MIN_RECONNECT_DELAY * 2 ** min(attempt, 10), MAX_RECONNECT_DELAY, max_delay)
-    return random.uniform(0, max(ceiling, MIN_RECONNECT_DELAY))
+    return (_private or random).uniform(0, max(ceiling, MIN_RECONNECT_DELAY))

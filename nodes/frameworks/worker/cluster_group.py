@@ -1,0 +1,213 @@
+"""The `Group` of a run on a cluster, which passes the script's calls to the replica's event loop.
+
+The script's thread posts its calls to one queue, so the replica sees them in order. Waking the other
+thread is what costs time, so only a call that needs an answer waits, and a call that can be late does
+not even wake the loop. A step therefore takes three round trips: its boundary, the request for the
+worker's microbatches, and the wait for the total.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from nodes.frameworks.description import Description
+from nodes.frameworks.group import SaveState
+from nodes.frameworks.messages import SETUP
+from paramserver.base import Floats, Span
+from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
+from paramserver.training import Collective, Replica, StepSummary, Total
+
+if TYPE_CHECKING:
+    from nodes.frameworks.worker.peer import WorkerPeer
+
+T = TypeVar("T")
+
+CHECK_INTERVAL = 0.2
+"""The seconds after which a waiting script checks whether its worker must exit."""
+
+
+class ClusterGroup:
+    """Implements `nodes.frameworks.group.Group`, and `Collective` for the collective that is open.
+
+    Args:
+        worker: The worker's peer, which has found its driver.
+
+    Attributes:
+        lock_file: The file with which the run's workers on this machine take turns in `host_first`.
+        in_host_first: True within such a block.
+        joined: True once the script has called `join`.
+    """
+
+    def __init__(self, worker: WorkerPeer) -> None:
+        self._worker, self._output, self._pid = worker, worker.output, os.getpid()
+        self.settings, self.seed = worker.settings, worker.settings.seed
+        self.lock_file, self.in_host_first, self.joined = worker.files.lock, False, False
+        self._calls: deque[Callable[[], object]] = deque()
+        self._is_awake = False
+        self._error: BaseException | None = None  # of a call for which nobody has waited
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._save: SaveState | None = None
+        self._start: Path | None = None
+        self._replica: Replica
+        self._collective: Collective
+
+    @property
+    def is_main(self) -> bool:
+        """See `Group.is_main`."""
+        return self._replica.is_main
+
+    @property
+    def microbatches(self) -> int:
+        """See `Group.microbatches`."""
+        return self._replica.microbatches
+
+    @property
+    def step(self) -> int:
+        """The number of steps that the script has taken, or `SETUP` on its way to the run's state."""
+        return self._output.step
+
+    def share(self, parts: int) -> Sequence[int]:
+        """See `Group.share`."""
+        return self._replica.share(parts)
+
+    def join(self, description: Description) -> Path | None:
+        """See `Group.join`."""
+        self.joined = True
+        self._replica = self._call(partial(self._worker.join, description))
+        self._start = self._replica.start
+        self._worker.on_join()
+        if self._start is None:
+            self._output.step = 0
+        return self._start
+
+    def arrive(self) -> None:
+        """See `Group.arrive`."""
+        if self._start is not None:
+            self._start.unlink(missing_ok=True)
+            self._start, self._output.step = None, self._worker.files.fetched_step
+
+    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+        """See `Group.boundary`."""
+        self.arrive()
+        if self._call(partial(self._replica.boundary, checkpoint=checkpoint)):
+            self._publish(save)
+
+    def at_exit(self, save: SaveState) -> None:
+        """See `Group.at_exit`."""
+        self._save = save
+
+    def end(self) -> None:
+        """Wait for the other scripts to end too, and save the final state if this worker is the main.
+
+        Raises:
+            SystemExit: The run is over. The exit code is 0 if it has succeeded.
+        """
+        assert self._save is not None
+        self.arrive()
+        self._call(self._replica.end)
+        self._publish(self._save)
+
+    def _publish(self, save: SaveState) -> None:
+        try:
+            save(file := self._worker.files.new())
+        except OSError as error:
+            raise NotReady(f"cannot save the script's state: {error}") from None
+        self._call(partial(self._replica.saved, file))
+
+    def begin(
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b""
+    ) -> ClusterGroup:
+        """See `Group.begin`."""
+
+        def begin() -> None:
+            self._collective = self._replica.begin(label, parts, sizes, note)
+
+        self._post(begin, wake=False)
+        return self
+
+    def next(self) -> Span | Total:
+        """See `Collective.next`."""
+        return self._call(lambda: self._collective.next())
+
+    def send(self, index: int, array: Floats | None) -> None:
+        """See `Collective.send`."""
+        self._post(lambda: self._collective.send(index, array))
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        """See `Collective.finish`."""
+        self._post(lambda: self._collective.finish(parts, examples))
+
+    def report_step(self, summary: StepSummary) -> None:
+        """See `Group.report_step`."""
+        self._output.step = summary.step + 1
+        self._post(partial(self._replica.report_step, summary), wake=False)
+
+    def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
+        """See `Group.report_epoch`."""
+        self._post(partial(self._replica.report_epoch, epoch, dict(metrics)))
+
+    def report_metrics(self, metrics: Mapping[str, float]) -> None:
+        """See `Group.report_metrics`."""
+        self._post(partial(self._replica.report_metrics, dict(metrics)))
+
+    def report_length(self, steps: int | None, epochs: int | None) -> None:
+        """See `Group.report_length`."""
+        self._post(partial(self._replica.report_length, steps, epochs))
+
+    def _post(self, call: Callable[[], object], *, wake: bool = True) -> None:
+        self._calls.append(call)
+        if wake and not self._is_awake:
+            self._is_awake = True
+            self._worker.call_soon(self._drain)
+
+    def _drain(self) -> None:
+        self._is_awake = False  # first, so that a call that is posted meanwhile is not left behind
+        while self._calls:
+            try:
+                self._calls.popleft()()
+            except Exception as error:
+                self._error = self._error or error
+
+    def _call(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Await ``work`` on the event loop, after all calls that were posted before it."""
+        if os.getpid() != self._pid:
+            raise UserError("a run can be used only in the script's own process, not in a child")
+        if self.in_host_first:
+            raise UserError("move this out of host_first(): the other workers wait for that block")
+        worker, result = self._worker, Future[T]()
+
+        async def run() -> None:
+            try:
+                if self._error is not None:
+                    raise self._error
+                result.set_result(await work())
+            except Exception as error:
+                result.set_exception(error)
+
+        def start() -> None:
+            self._tasks.add(task := asyncio.create_task(run()))
+            task.add_done_callback(self._tasks.discard)
+
+        self._post(start)
+        while worker.dismissal is None:
+            with contextlib.suppress(TimeoutError):
+                if not isinstance(error := result.exception(CHECK_INTERVAL), RunEnded | TryAgain):
+                    return result.result()
+                worker.on_replica_end(error)
+                break
+        raise self._exit()
+
+    def _exit(self) -> SystemExit:
+        # A script that has not joined must not unwind: a `finally` block might save its initial model.
+        if (end := self._worker.dismissal) is None or self.step == SETUP:
+            threading.Event().wait()  # the peer's thread restarts the process, or terminates it
+        return SystemExit(end.exit_code if end is not None else 1)

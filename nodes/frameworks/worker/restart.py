@@ -1,0 +1,69 @@
+"""Starts a worker's script again, by replacing the process with a new execution of its command.
+
+A script cannot be rewound, so an evicted worker starts over. The process keeps its ID, its log and its
+lifeline, so its supervisor notices nothing. The lifeline delivers the cluster's secret only once. The
+next execution therefore inherits the secret in an anonymous file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import NoReturn
+
+from paramserver.peer import BootstrapInfo
+
+VARIABLE = "_PARAMSERVER_RESTART"
+
+
+class Restarter:
+    """Remembers how this process started. Create it before the script can change anything.
+
+    Attributes:
+        name: The worker's name in the previous execution, if there was one.
+        run: Its run.
+        bootstrap: What its launcher had sent, if it has one.
+    """
+
+    def __init__(self) -> None:
+        self.name: str | None = None
+        self.run: str | None = None
+        self.bootstrap: BootstrapInfo | None = None
+        if (descriptor := os.environ.pop(VARIABLE, None)) is not None:
+            with open(int(descriptor), "rb") as file:
+                self.name, self.run, line = json.load(file)
+            self.bootstrap = BootstrapInfo.decode(line.encode(), f"in {VARIABLE}") if line else None
+        self._environment, self._directory = dict(os.environ), os.getcwd()
+        self._inherited = _children()  # such as the `tee` of a shell's process substitution
+
+    def restart(self, variables: Mapping[str, str]) -> NoReturn:
+        """Kill the script's children, and execute the command again. Any thread may call this."""
+        line = self.bootstrap.encode().decode() if self.bootstrap is not None else None
+        descriptor = os.memfd_create("restart", 0)
+        os.pwrite(descriptor, json.dumps([self.name, self.run, line]).encode(), 0)
+        _kill(_children() - self._inherited)
+        with contextlib.suppress(OSError):
+            os.chdir(self._directory)
+        environment = {**self._environment, **variables, VARIABLE: str(descriptor)}
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+def _children() -> set[int]:
+    children, parent = set(), str(os.getpid()).encode()
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError, IndexError):  # the process has exited
+            if file.read_bytes().rpartition(b")")[2].split()[1] == parent:
+                children.add(int(file.parent.name))
+    return children
+
+
+def _kill(children: Collection[int]) -> None:
+    for pid in children:
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)

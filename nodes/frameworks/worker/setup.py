@@ -1,0 +1,121 @@
+"""What a script sees of its worker before it trains: its group, its seeds, and `host_first`.
+
+A script that was started with plain ``python`` imports this module too, so it imports no peer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import importlib.util
+import os
+import random
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from paramserver.errors import NotReady
+
+if TYPE_CHECKING:
+    from nodes.frameworks.worker.cluster_group import ClusterGroup
+
+_group: ClusterGroup | None = None
+_blocks: Counter[str] = Counter()
+
+
+def current_group() -> ClusterGroup | None:
+    """Return the group of this worker, or None if the script was started with plain ``python``."""
+    return _group
+
+
+def set_up(group: ClusterGroup) -> None:
+    """Make ``group`` the current group, and seed the global generators with its seed.
+
+    A script that seeds nothing then still builds the same model and data in every worker.
+    """
+    global _group
+    _group = group
+    random.seed(group.seed)
+    np.random.seed(group.seed % (1 << 32))
+    sys.meta_path.insert(0, _SeedTorch(group.seed))
+
+
+class _SeedTorch:
+    """An import hook that seeds PyTorch once the script has imported it, which it may never do."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed, self._searching = seed, False
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name != "torch" or self._searching:
+            return None
+        self._searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._searching = False
+        if spec is not None and spec.loader is not None:
+            loader: Any = spec.loader
+            execute = loader.exec_module
+
+            def execute_and_seed(module: ModuleType) -> None:
+                execute(module)
+                if module.__name__ == name:  # a loader may serve other modules too
+                    module.manual_seed(self._seed)
+
+            loader.exec_module = execute_and_seed
+        return spec
+
+
+@contextlib.contextmanager
+def host_first() -> Iterator[None]:
+    """Let one worker on each machine run a block first, and the other workers there after it.
+
+    Use it for code that downloads or prepares data, and that does nothing if the data is there. If the
+    first worker fails or dies within the block, another one takes its place. With plain ``python``, the
+    block simply runs.
+
+    Example:
+        ```py
+        with paramserver.torch.host_first():
+            data = MNIST("data", download=True)
+        ```
+
+    Raises:
+        NotReady: The lock file cannot be created in the temporary directory.
+    """
+    if (group := _group) is None or group.in_host_first:
+        yield
+        return
+    # A joining worker skips finished epochs, so a plain count of the blocks would differ from ours.
+    caller = sys._getframe(2)
+    place = f"{caller.f_code.co_filename}:{caller.f_lineno} {group.step}"
+    _blocks[place] += 1
+    entry = os.fsencode(f"<{place} {_blocks[place]}>\n")
+    try:
+        flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
+        descriptor = os.open(group.lock_file, flags, 0o600)
+    except OSError as error:
+        raise NotReady(f"cannot create {group.lock_file}: {error.strerror}; set TMPDIR") from None
+
+    def is_done() -> bool:
+        return entry in os.pread(descriptor, os.fstat(descriptor).st_size, 0)
+
+    group.in_host_first = True
+    try:
+        if not is_done():
+            fcntl.flock(descriptor, fcntl.LOCK_EX)  # the kernel releases it if this process dies
+        if was_done := is_done():
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+        yield
+        if not was_done:
+            os.write(descriptor, entry)
+    finally:
+        group.in_host_first = False
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may keep the descriptor open
+        os.close(descriptor)
