@@ -58,9 +58,11 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.tables.restorer import Restorer
     from paramserver.checkpoint.tensors import (
         MappedTensors,
+        TensorInfo,
         Tensors,
         encode_tensors,
         read_json_metadata,
+        stream_safetensors,
         view_metadata,
         view_tensors,
         write_safetensors,

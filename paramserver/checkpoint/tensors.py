@@ -14,7 +14,7 @@ import json
 import math
 import mmap
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from io import BufferedWriter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -119,6 +119,35 @@ def write_safetensors(path: Path, tensors: Tensors, metadata: Mapping[str, str])
         file.writelines(encode_tensors(tensors, metadata))
 
 
+def stream_safetensors(
+    path: Path,
+    tensors: Mapping[str, tuple[TensorInfo, int]],
+    metadata: Mapping[str, str],
+    read: Callable[[str], npt.NDArray[np.uint8]],
+) -> None:
+    """Atomically write a file with tensors of any type, of which only one is in memory at a time.
+
+    Args:
+        path: The file.
+        tensors: The type, shape and size in bytes of each tensor.
+        metadata: The header's metadata.
+        read: Returns the bytes of the named tensor.
+
+    Raises:
+        NotReady: The file cannot be written.
+    """
+    sizes = _aligned({name: size for name, (_, size) in tensors.items()})
+    with open_atomic(path) as file:
+        file.write(_encode_header({name: tensors[name][0] for name in sizes}, sizes, metadata))
+        for name in sizes:
+            file.write(read(name).data)
+
+
+def _aligned(sizes: Mapping[str, int]) -> dict[str, int]:
+    """Put sizes that are multiples of 8 first, then those of 4, since the format has no padding."""
+    return dict(sorted(sizes.items(), key=lambda item: (-math.gcd(item[1], 8), item[0])))
+
+
 def read_json_metadata(path: Path, key: str) -> dict[str, Any]:
     """Return the JSON object in one entry of a file's metadata; it is empty if none can be read."""
     try:
@@ -179,6 +208,18 @@ class MappedTensors:
         if start % _DTYPES[info.dtype].itemsize:
             raise BadCheckpoint(f"{self.path}: corrupt: tensor {name} is not aligned")
         return _view(self._map, info, start)
+
+    def scan(self, name: str) -> npt.NDArray[np.uint8]:
+        """Return a view of a tensor's bytes, for a caller that reads all tensors, one at a time.
+
+        The pages of all earlier views are released, so that the resident memory holds one tensor.
+        """
+        start, stop = self._spans[name]
+        self._map.madvise(mmap.MADV_DONTNEED)
+        if start < stop:
+            page = start - start % mmap.PAGESIZE
+            self._map.madvise(mmap.MADV_WILLNEED, page, stop - page)
+        return np.frombuffer(self._map, np.uint8, stop - start, start)
 
     def read(self, name: str, start: int, stop: int) -> npt.NDArray[Any]:
         """Copy ``[start, stop)`` along the first axis of a tensor."""
@@ -257,9 +298,7 @@ def extend_safetensors(
     tensors = {**base.tensors, **added}
     sizes = {name: base.size(name) for name in kept}
     sizes |= {n: math.prod(t.shape) * _DTYPES[t.dtype].itemsize for n, t in added.items()}
-    # The format allows no padding, so sizes that are multiples of 8 go first, then those of 4.
-    order = sorted(sizes, key=lambda name: (-math.gcd(sizes[name], 8), name))
-    header = _encode_header(tensors, {name: sizes[name] for name in order}, base.metadata)
+    header = _encode_header(tensors, _aligned(sizes), base.metadata)
     with open_atomic(target) as file:
         file.write(header)
         writer = TensorWriter(file, _decode_header(header)[2])

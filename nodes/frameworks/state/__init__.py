@@ -2,11 +2,29 @@
 
 This package imports no framework, and does not decide when the state is saved.
 
-- `framework` defines what a framework must provide, and has the global random generators.
+- `script` collects a script's state, and writes and reads its file. Start reading there.
+- `frames` finds the variables that the script has changed without registering them.
+- `interpreter` positions a script's ``enumerate``, and notices the end of an ``if run.is_main`` block.
 - `trees` converts nested Python values to plain data and back.
+- `framework` defines what a framework must provide, and has the global random generators.
 """
 
 from nodes.frameworks.state.framework import NUMPY, Framework, Generators, Layout
+from nodes.frameworks.state.interpreter import advance_counters, isolate_branch
+from nodes.frameworks.state.script import ScriptState, Snapshot, Variables, export_model
 from nodes.frameworks.state.trees import decode, encode
 
-__all__ = ["NUMPY", "Framework", "Generators", "Layout", "decode", "encode"]
+__all__ = [
+    "NUMPY",
+    "Framework",
+    "Generators",
+    "Layout",
+    "ScriptState",
+    "Snapshot",
+    "Variables",
+    "advance_counters",
+    "decode",
+    "encode",
+    "export_model",
+    "isolate_branch",
+]

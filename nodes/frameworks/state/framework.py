@@ -12,6 +12,7 @@ import numpy.typing as npt
 import xxhash
 
 Bytes = npt.NDArray[np.uint8]
+LOCAL = "(local)"
 
 
 class Layout(NamedTuple):
@@ -22,19 +23,26 @@ class Layout(NamedTuple):
         shape: The shape.
         device: The kind of device, such as "cuda". It is "numpy" for a NumPy array.
         size: The size in bytes.
+        trainable: Whether it accumulates gradients.
     """
 
     dtype: str
     shape: Sequence[int]
     device: str
     size: int
+    trainable: bool = False
 
 
 class Framework:
     """Converts a framework's tensors, objects and generators. This base class knows only NumPy.
 
     A subclass handles its own values, and passes all others to ``super()``.
+
+    Attributes:
+        format: The "format" in a model file's metadata, which Hugging Face's libraries check.
     """
+
+    format = "np"
 
     def is_tensor(self, value: object) -> bool:
         """Return True for a dense tensor or a NumPy array of plain elements."""
@@ -73,11 +81,20 @@ class Framework:
         into[...] = values
         return into
 
+    def alias(self, tensor: Any, layout: Layout) -> Any:
+        """Return a tensor that shares the memory of a loaded one, but may not be trainable."""
+        return tensor
+
+    def label(self, value: Any) -> str:
+        """Return the name of an object's class, without any wrapper for compilation."""
+        return type(value).__name__
+
     def capture(self, value: Any) -> tuple[str, Any] | None:
         """Return the kind of an object and its state as a tree, or None if the object is unknown.
 
         The tree refers to the object's own tensors, so that they can be loaded in place. The kind of a
-        model is "module", and its tree has the tensors of the model file under the key "state".
+        model is "module", and its tree is a dict with the tensors of the model file by name. Under the
+        key `LOCAL`, a tree may have state that is saved, but is not compared between workers.
         """
         if isinstance(value, np.random.Generator):
             return "numpy.Generator", value.bit_generator.state
@@ -108,7 +125,7 @@ class Framework:
         return into
 
     def frozen(self, value: Any) -> Mapping[str, Any]:
-        """Return the parameters of a model that are not trained, by their keys in its "state"."""
+        """Return the parameters of a model that are not trained, by name."""
         return {}
 
     def get_generators(self) -> dict[str, bytes]:

@@ -19,16 +19,17 @@ import functools
 import sys
 import sysconfig
 import types
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path, PosixPath
 from typing import Any
 
 import msgpack
 import numpy as np
 
-from nodes.frameworks.state.framework import Bytes, Framework, Layout
+from nodes.frameworks.state.framework import LOCAL, Bytes, Framework, Layout
 from paramserver.errors import UserError
 
+_SCALARS = (type(None), bool, int, float, str, bytes)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque, bytearray)
 _MAPPINGS = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
@@ -55,7 +56,8 @@ def is_user_file(path: str) -> bool:
     )
 
 
-def _is_users(definition: Any) -> bool:
+def is_user_defined(definition: Any) -> bool:
+    """Return True for a class or function of the user's own code."""
     name = getattr(definition, "__module__", None) or ""
     path = getattr(sys.modules.get(name), "__file__", None)
     return name == "__main__" or (path is not None and is_user_file(path))
@@ -63,7 +65,9 @@ def _is_users(definition: Any) -> bool:
 
 def _is_record(cls: type) -> bool:
     """Return True for a class whose instances are fully described by their attributes."""
-    simple = all(_is_users(base) and "__slots__" not in vars(base) for base in cls.__mro__[:-1])
+    simple = all(
+        is_user_defined(base) and "__slots__" not in vars(base) for base in cls.__mro__[:-1]
+    )
     return cls in _NAMESPACES or dataclasses.is_dataclass(cls) or (simple and cls is not object)
 
 
@@ -92,11 +96,18 @@ class Packer:
         framework: Converts the tensors and objects.
         store: Receives each tensor with its name, and returns the plain data that stands for it.
         identities: Whether to record which values are the same object.
+        limit: The most elements that all containers together may have. More raise `OverflowError`.
     """
 
     def __init__(
-        self, framework: Framework, store: Callable[[Any, str], Any], *, identities: bool = False
+        self,
+        framework: Framework,
+        store: Callable[[Any, str], Any],
+        *,
+        identities: bool = False,
+        limit: int = sys.maxsize,
     ) -> None:
+        self._left = limit
         self._framework, self._store, self._identities = framework, store, identities
         self._seen: dict[Hashable, tuple[int, object]] = {}  # keeps each address from being reused
 
@@ -107,13 +118,18 @@ class Packer:
         except RecursionError:
             raise UserError(f"{name} contains itself") from None
 
+    def leaves(self, tree: Any, name: str) -> Iterator[tuple[str, Any]]:
+        """Yield the name and value of each tensor and scalar in a tree, except under `LOCAL`."""
+        plain = type(tree) in _SCALARS or self._framework.is_tensor(tree)
+        if plain or isinstance(tree, np.generic):
+            yield name, tree
+            return
+        for suffix, part in self._split(tree, name)[2]:
+            if suffix != f".{LOCAL}":
+                yield from self.leaves(part, name + suffix)
+
     def _pack(self, value: Any, name: str) -> Any:
-        cls = type(value)
-        if (
-            value is None
-            or cls in (bool, float, str, bytes)
-            or (cls is int and abs(value) < 1 << 63)
-        ):
+        if type(value) in _SCALARS and (type(value) is not int or abs(value) < 1 << 63):
             return value
         key: Hashable = id(value)
         if self._framework.is_tensor(value):
@@ -129,6 +145,9 @@ class Packer:
     def _split(self, value: Any, name: str) -> tuple[str, Any, list[tuple[str, Any]]]:
         """Return a value's kind, its detail, and its children with the suffixes of their names."""
         cls = type(value)
+        self._left -= len(value) if isinstance(value, (*_SEQUENCES, dict)) else 1
+        if self._left < 0:
+            raise OverflowError(name)
         if cls in _VALUES:
             return "value", cls.__name__, [("", part) for part in _VALUES[cls](value)]
         if isinstance(value, np.generic) and self._framework.is_tensor(array := np.asarray(value)):
@@ -138,14 +157,14 @@ class Packer:
         if isinstance(value, enum.Enum):
             return "enum", _name(cls), [("", value.value)]
         if captured := self._framework.capture(value):
-            return "object", [captured[0], cls.__name__], [("", captured[1])]
+            return "object", [captured[0], self._framework.label(value)], [("", captured[1])]
         if isinstance(value, type | types.FunctionType | types.MethodType | functools.partial):
             return "code", _name(value), []
         if isinstance(value, _SEQUENCES):
             items = sorted(value, key=repr) if isinstance(value, set | frozenset) else value
             detail = [_name(cls), getattr(value, "maxlen", None)]
             return "sequence", detail, [(f".{i}", part) for i, part in enumerate(items)]
-        if isinstance(value, Mapping):
+        if isinstance(value, dict | collections.UserDict):
             factory = value.default_factory if cls is collections.defaultdict else None
             kind, entries = "mapping", dict(value)
         elif _is_record(cls):
@@ -185,9 +204,13 @@ class Unpacker:
         self._framework, self._fetch, self._templates = framework, fetch, templates
         self._done: dict[int, Any] = {}
         self._taken: set[Hashable] = set()
+        self._overwrite = True
 
-    def unpack(self, node: Any, into: Any, name: str) -> Any:
+    def unpack(self, node: Any, into: Any, name: str, *, overwrite: bool | None = None) -> Any:
         """Return a node's tree, reusing the parts of ``into`` that have the right type and shape.
+
+        With ``overwrite=False``, only objects, records and empty containers are reused. That is for a
+        variable that the script has rebound, whose old value may be a part of the data set.
 
         Raises:
             UserError: An object can neither be created nor loaded.
@@ -196,10 +219,22 @@ class Unpacker:
             return node
         kind, identity, detail, children = node
         if identity in self._done:
-            return self._done[identity]
+            done = self._done[identity]
+            return self._framework.alias(done, Layout(*detail)) if kind == "tensor" else done
         if self._key(into) in self._taken:
             into = None
-        value = getattr(self, f"_unpack_{kind}")(detail, children, into, name)
+        outer, self._overwrite = (
+            self._overwrite,
+            self._overwrite if overwrite is None else overwrite,
+        )
+        if not self._overwrite and kind == "tensor":
+            into = None
+        elif not self._overwrite and isinstance(into, (*_SEQUENCES, dict)) and into:
+            into = copy.copy(into)
+        try:
+            value = getattr(self, f"_unpack_{kind}")(detail, children, into, name)
+        finally:
+            self._overwrite = outer
         if identity:
             self._done[identity] = value
             self._taken.add(self._key(value))
@@ -240,17 +275,17 @@ class Unpacker:
     def _unpack_code(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         if callable(into) and _name(into) == detail:
             return into
-        if (found := _find(detail)) is None or not (detail in _KNOWN or _is_users(found)):
+        if (found := _find(detail)) is None or not (detail in _KNOWN or is_user_defined(found)):
             raise _missing(name, detail)
         return found
 
     def _unpack_object(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         kind, cls = detail
-        if type(into).__name__ != cls:
-            similar = [one for one in self._templates if type(one).__name__ == cls]
+        if self._framework.label(into) != cls:
+            similar = [one for one in self._templates if self._framework.label(one) == cls]
             into = copy.deepcopy(similar[0]) if similar and kind == "module" else None
         own = None if into is None else self._framework.capture(into)
-        tree = self.unpack(children[0], own and own[1], name)
+        tree = self.unpack(children[0], own and own[1], name, overwrite=True)
         try:
             restored = self._framework.restore(kind, tree, into)
         except (KeyError, RuntimeError, TypeError, ValueError) as error:

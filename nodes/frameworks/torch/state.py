@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 
 from nodes.frameworks.state import Framework, Layout
-from nodes.frameworks.state.framework import Bytes
+from nodes.frameworks.state.framework import LOCAL, Bytes
 
 
 @functools.cache
@@ -57,6 +57,8 @@ def _restore_gradients(parameters: Mapping[Any, Any], tree: Any) -> None:
 class _Torch(Framework):
     """See `Framework`."""
 
+    format = "pt"
+
     def is_tensor(self, value: object) -> bool:
         if not issubclass(type(value), torch.Tensor):
             return super().is_tensor(value)
@@ -70,7 +72,8 @@ class _Torch(Framework):
         if not isinstance(tensor, torch.Tensor):
             return super().layout(tensor)
         dtype = str(tensor.dtype).removeprefix("torch.")
-        return Layout(dtype, list(tensor.shape), tensor.device.type, tensor.nbytes)
+        trainable = tensor.requires_grad and tensor.is_leaf
+        return Layout(dtype, list(tensor.shape), tensor.device.type, tensor.nbytes, trainable)
 
     def address(self, tensor: Any) -> Hashable:
         if not isinstance(tensor, torch.Tensor):
@@ -96,24 +99,26 @@ class _Torch(Framework):
         values = torch.frombuffer(data, dtype=dtype) if data.size else torch.empty(0, dtype=dtype)
         values = values.reshape(layout.shape)
         if into is None or into.is_inference() or 0 in into.stride():
-            return values.to(_device(layout.device) if into is None else into.device, copy=True)
+            device = _device(layout.device) if into is None else into.device
+            return values.to(device, copy=True).requires_grad_(layout.trainable)
         into.detach().copy_(values)
         return into
 
+    def alias(self, tensor: Any, layout: Layout) -> Any:
+        detach = getattr(tensor, "requires_grad", False) and not layout.trainable
+        return tensor.detach() if detach else tensor
+
+    def label(self, value: Any) -> str:
+        compiled = type(value).__name__ == "OptimizedModule"
+        return super().label(value._orig_mod if compiled else value)
+
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if isinstance(value, torch.nn.Module):
-            state = {_plain(name): one for name, one in value.state_dict(keep_vars=True).items()}
-            buffers = {_plain(name): one for name, one in value.named_buffers()}
-            return "module", {
-                "state": state,
-                "buffers": {name: one for name, one in buffers.items() if name not in state},
-                "training": [module.training for module in value.modules()],
-                **_gradients({_plain(name): p for name, p in value.named_parameters()}),
-            }
+            return "module", _capture_module(value)
         if isinstance(value, torch.optim.Optimizer):
             # It may train tensors that belong to no module, such as a temperature.
             parameters = _parameters(value)
-            own = {"parameters": parameters, **_gradients(parameters)}
+            own = {"parameters": parameters, LOCAL: _gradients(parameters)}
             return "optimizer", {**value.state_dict(), **own}
         if isinstance(value, torch.Generator):
             return "torch.Generator", (value.device.type, value.get_state())
@@ -165,43 +170,64 @@ class _Torch(Framework):
             module.manual_seed(seed)
 
 
+def _capture_module(module: Any) -> dict[str, Any]:
+    state = {_plain(name): one for name, one in module.state_dict(keep_vars=True).items()}
+    buffers = {_plain(name): one for name, one in module.named_buffers()}
+    # These are plain attributes that a loop may change, such as `training` or a dropout rate.
+    numbers = [
+        {key: value for key, value in vars(one).items() if type(value) in (bool, int, float)}
+        | {"training": one.training}
+        for one in module.modules()
+    ]
+    local = {
+        "buffers": {name: one for name, one in buffers.items() if name not in state},
+        "numbers": numbers,
+        **_gradients({_plain(name): p for name, p in module.named_parameters()}),
+    }
+    return {**state, LOCAL: local}
+
+
 def _restore_module(module: Any, tree: Any) -> None:
+    state = dict(tree)
+    local = state.pop(LOCAL)
     parameters = {_plain(name): p for name, p in module.named_parameters()}
     for name, parameter in parameters.items():
-        saved = tree["state"].get(name, parameter)
+        saved = state.get(name, parameter)
         if saved.dtype != parameter.dtype:  # load_state_dict would convert it silently
             raise TypeError(f"{name} is {parameter.dtype} here, but {saved.dtype} there")
+    # A script may replace a buffer by one of another shape, or fill one that was None.
+    for prefix, owner in module.named_modules():
+        for key, buffer in list(owner._buffers.items()):
+            name = _plain(f"{prefix}.{key}".lstrip("."))
+            saved = state.get(name, local["buffers"].get(name, buffer))
+            if saved is not buffer:
+                owner._buffers[key] = saved if buffer is None else saved.to(buffer.device)
     own = module.state_dict()
     names = {_plain(name): name for name in own}
     own.clear()  # it keeps the modules' versions in an attribute
-    own.update({names.get(name, name): value for name, value in tree["state"].items()})
-    # A script may replace a buffer by one of another shape, or fill one that was None.
-    for prefix, owner in module.named_modules():
-        for key, buffer in owner._buffers.items():
-            name = _plain(f"{prefix}.{key}".lstrip("."))
-            saved = tree["state"].get(name, tree["buffers"].get(name, buffer))
-            if saved is not buffer:
-                owner._buffers[key] = saved if buffer is None else saved.to(buffer.device)
+    own.update({names.get(name, name): value for name, value in state.items()})
     module.load_state_dict(own)
-    for one, training in zip(module.modules(), tree["training"], strict=True):
-        one.training = training
-    _restore_gradients(parameters, tree)
+    for one, numbers in zip(module.modules(), local["numbers"], strict=True):
+        for key, value in numbers.items():
+            if getattr(one, key, None) != value:
+                setattr(one, key, value)
+    _restore_gradients(parameters, local)
 
 
 def _restore_optimizer(optimizer: Any, tree: Any) -> None:
-    parameters = _parameters(optimizer)
-    own = ("parameters", "requires_grad", "grad")
-    optimizer.load_state_dict({key: value for key, value in tree.items() if key not in own})
+    state, parameters = dict(tree), _parameters(optimizer)
+    local, saved = state.pop(LOCAL), state.pop("parameters")
+    optimizer.load_state_dict(state)
     for index, parameter in parameters.items():
-        if (saved := tree["parameters"][index]).shape != parameter.shape:
-            raise ValueError(f"parameter {index} has the shape {list(saved.shape)} there")
-        parameter.detach().copy_(saved)
+        if saved[index].shape != parameter.shape:
+            raise ValueError(f"parameter {index} has the shape {list(saved[index].shape)} there")
+        parameter.detach().copy_(saved[index])
         # load_state_dict has converted all state to the parameter's type, which may round it.
-        for key, value in tree["state"].get(index, {}).items():
+        for key, value in state["state"].get(index, {}).items():
             if isinstance(value, torch.Tensor):
-                state = optimizer.state[parameter]
-                state[key] = value.to(state[key].device)
-    _restore_gradients(parameters, tree)
+                own = optimizer.state[parameter]
+                own[key] = value.to(own[key].device)
+    _restore_gradients(parameters, local)
 
 
 TORCH: Framework = _Torch()

@@ -1,0 +1,216 @@
+"""Carries the variables that a script has changed, even if it has not put them into ``run.state``.
+
+A joining worker skips the iterations that are over. Without this module, its ``iteration += 1`` would
+count from zero, and it would silently compute another objective than the other workers.
+
+The variables are the globals and locals of the user's frames on the call stack, and the attributes of
+the user's own objects among them, such as ``self.step``. Each one gets a fingerprint at the first
+``prepare()``. A variable with the same fingerprint later is set-up, such as a device or a data set, and
+stays each worker's own. So does one that cannot be saved, such as a file, or one that is too large: if
+that is data, the comparison of the batches detects a difference. All others are saved.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import ctypes
+import functools
+import os
+import sys
+import types
+import warnings
+from collections.abc import Hashable, Iterator
+from typing import Any, NamedTuple
+
+import msgpack
+import xxhash
+
+from nodes.frameworks.state.framework import Framework
+from nodes.frameworks.state.trees import Packer, Unpacker, is_user_defined, is_user_file
+from paramserver.errors import UserError
+
+MAX_ELEMENTS = 200_000
+"""The most elements in a variable's containers. Walking through that many takes about 0.1 s."""
+MIN_BYTES = 64 << 20
+"""A variable's tensors may have this size, or four times that of the registered objects if larger."""
+_MAX_DEPTH = 4
+_MAX_ENTRIES = 200
+
+Key = tuple[str, ...]
+"""A module or function, the name of one of its variables, and any attributes below that."""
+
+
+class _Mark(NamedTuple):
+    """A variable at one time. ``fingerprint`` is None if the value is not saved as a whole."""
+
+    identity: int
+    fingerprint: int | None
+    number: float | None
+
+
+def _scopes() -> dict[str, tuple[Any, types.FrameType]]:
+    """Return each namespace of the user's frames with its frame, from the outermost one inward."""
+    frames, frame = [], sys._getframe()
+    while frame := frame.f_back:  # type: ignore[assignment]
+        if is_user_file(frame.f_code.co_filename):
+            frames.append(frame)
+    scopes: dict[str, tuple[Any, types.FrameType]] = {}
+    for frame in reversed(frames):
+        scopes[str(frame.f_globals.get("__name__"))] = frame.f_globals, frame
+        if frame.f_locals is not frame.f_globals:
+            name = f"{frame.f_code.co_qualname}()"
+            while name in scopes:
+                name += "'"
+            scopes[name] = frame.f_locals, frame
+    return scopes
+
+
+def write_back(frame: types.FrameType) -> None:
+    """Make changes to the dict that ``frame.f_locals`` has returned take effect. This works once."""
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def _members(value: Any) -> dict[str, Any] | None:
+    """Return the attributes or entries of a value that can be treated as variables of their own."""
+    cls = type(value)
+    if cls is dict:
+        return value if len(value) <= _MAX_ENTRIES and set(map(type, value)) <= {str} else None
+    plain = cls in (argparse.Namespace, types.SimpleNamespace) or is_user_defined(cls)
+    whole = hasattr(cls, "state_dict") or issubclass(cls, type | dict | list)
+    return getattr(value, "__dict__", None) if plain and not whole else None
+
+
+class FrameVariables:
+    """The variables of the calling frames. Create this at the script's first ``prepare()``.
+
+    Args:
+        framework: Converts the tensors and objects.
+        registered: The size of each tensor that is saved anyway, by its address.
+    """
+
+    def __init__(self, framework: Framework, registered: dict[Hashable, int]) -> None:
+        self._framework = framework
+        self._first: dict[Key, _Mark] = {}
+        self._too_large: set[Key] = set()
+        self._first = {key: mark for key, _, mark in self._walk(registered, first=True)}
+
+    def pack(self, packer: Packer, registered: dict[Hashable, int]) -> list[Any]:
+        """Return the key and the node of each changed variable, and whether it is the same object.
+
+        An unchanged number is listed without a node, because a joining worker may have changed it.
+        """
+        entries: list[Any] = []
+        for key, value, now in self._walk(registered):
+            first = self._first.get(key, _Mark(0, None, None))
+            if now.fingerprint not in (None, first.fingerprint):
+                node = packer.pack(value, ".".join(key[1:]))
+                entries.append([key, node, now.identity == first.identity])
+            elif now.number is not None:
+                entries.append([key, None, None])
+        return entries
+
+    def load(self, entries: list[Any], unpacker: Unpacker, *, final: bool) -> None:
+        """Set the variables that `pack` listed; unless ``final``, only those that have no value yet.
+
+        Raises:
+            UserError: A variable has a value here, but the saved one cannot replace it.
+        """
+        scopes = _scopes()
+        for key, node, same in entries:
+            namespace = scopes[key[0]][0] if key[0] in scopes else None
+            for name in key[1:-1]:
+                namespace = None if namespace is None else _members(namespace.get(name))
+            if namespace is None:
+                continue
+            own = namespace.get(name := key[-1])
+            is_path = isinstance(own, str | os.PathLike) and os.path.isabs(own)
+            if own is not None and (is_path or not final):
+                continue
+            if same is None:
+                first = self._first.get(tuple(key))
+                namespace[name] = own if first is None or first.number is None else first.number
+            else:
+                try:
+                    namespace[name] = unpacker.unpack(node, own, ".".join(key[1:]), overwrite=same)
+                except UserError:
+                    # If the variable stays unbound, the script cannot use it unnoticed.
+                    if final and name in namespace:
+                        raise
+        for namespace, frame in scopes.values():
+            if namespace is not frame.f_globals:
+                write_back(frame)
+
+    def _walk(
+        self, registered: dict[Hashable, int], *, first: bool = False
+    ) -> Iterator[tuple[Key, Any, _Mark]]:
+        opened: set[int] = set()
+        unchanged: set[int] = set()
+        hashes: dict[Hashable, tuple[int, Any]] = {}
+        fingerprint = functools.partial(self._fingerprint, registered, hashes)
+
+        def visit(key: Key, value: Any) -> Iterator[tuple[Key, Any, _Mark]]:
+            before, members = self._first.get(key), _members(value)
+            known = before is not None and before[:2] == (id(value), None)
+            in_parts = known or (first and members is not None and members is not value)
+            number = value if type(value) in (bool, int, float) else None
+            now = _Mark(id(value), None if in_parts else fingerprint(key, value), number)
+            if now == before and number is None and value is not None:
+                unchanged.add(id(value))
+            yield key, value, now
+            is_new = id(value) not in opened and len(key) < _MAX_DEPTH
+            if now.fingerprint is None and members and is_new:
+                opened.add(id(value))
+                for name, member in list(members.items()):
+                    yield from visit((*key, name), member)
+
+        for scope, (namespace, frame) in _scopes().items():
+            arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount]
+            for name, value in list(namespace.items()):
+                passed = name in arguments and id(value) in unchanged and type(value) is not str
+                if not (passed or name.startswith("__")):
+                    yield from visit((scope, name), value)
+
+    def _fingerprint(
+        self,
+        registered: dict[Hashable, int],
+        hashes: dict[Hashable, tuple[int, Any]],
+        key: Key,
+        value: Any,
+    ) -> int | None:
+        """Return a hash of a variable's content, or None if it is not to be saved."""
+        framework, left = self._framework, max(MIN_BYTES, 4 * sum(registered.values()))
+
+        def store(tensor: Any, name: str) -> int:
+            nonlocal left
+            if (address := framework.address(tensor)) in registered:
+                return 0  # the variable is another name for it, so its content does not matter
+            if (left := left - framework.layout(tensor).size) < 0:
+                raise OverflowError(name)
+            if address not in hashes:
+                hashes[address] = xxhash.xxh3_64_intdigest(framework.to_bytes(tensor).data), tensor
+            return hashes[address][0]
+
+        # The script's own code runs in here, such as a state_dict(), and may raise anything.
+        with contextlib.suppress(Exception):
+            try:
+                node = Packer(framework, store, limit=MAX_ELEMENTS).pack(value, "")
+            except OverflowError:
+                self._warn_once(key, value)
+                raise
+            kind, _, detail, _ = node if isinstance(node, list) else [None] * 4
+            is_data = kind == "object" and detail[0] == "object" and hasattr(value, "__iter__")
+            if kind != "code" and not is_data:  # the loop itself positions the data
+                return xxhash.xxh3_64_intdigest(msgpack.packb(node))
+        return None
+
+    def _warn_once(self, key: Key, value: Any) -> None:
+        before = self._first.get(key)
+        if before and before.identity == id(value) and key not in self._too_large:
+            self._too_large.add(key)
+            warnings.warn(
+                f"{'.'.join(key[1:])} has grown too large to be saved by itself: if a joining or "
+                "resumed worker needs it, keep it in run.state",
+                stacklevel=1,
+            )
