@@ -14,6 +14,7 @@ from tests.harness.numpy_scripts.runs import (
     assert_trained,
     copy_script,
     events,
+    main_worker,
     passed,
     start,
 )
@@ -22,13 +23,13 @@ from tests.harness.process import children_of, wait_for_exit
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
-def test_killed_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) -> None:
+def test_killed_main_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) -> None:
     home = copy_script(tmp_path)
     (home / "slow").touch()
     (home / "finish").touch()
     with start(home, "--workers", "2", "--output", "out", "code/fit.py", "--children") as running:
-        running.wait_until(lambda: bool(events(home, "epoch")))
-        victim = running.children()["worker-1"]
+        running.wait_until(lambda: "finished epoch 0" in running.stderr)
+        victim = main_worker(home)
         forked = [pid for pid, words in children_of(victim).items() if "--name" in words]
         os.kill(victim, signal.SIGKILL)
         running.wait_until(lambda: bool(events(home, "recovered")))
@@ -46,7 +47,9 @@ def test_killed_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) -> No
     assert len(passed(home)) == 2
     assert running.stderr.count("loading --children from code\n") == 1
     assert running.stderr.count("saved the weights\n") == 1
-    assert "in step" not in running.stderr
-    assert "in step 399\n" in "".join(log.read_text() for log in home.glob("out/worker-*.log"))
+    assert running.stderr.count("finished epoch 0\n") == 1
+    assert running.stderr.count("finished epoch 30\n") == 1
+    assert len(set((home / "set_up").read_text().splitlines())) == 1
+    assert not list(home.glob("out/.states-*"))
     exported = run_in_process("paramserver", "runs", "export", "out", cwd=home).stdout.strip()
     assert (home / exported).read_bytes() == (home / "out/model.safetensors").read_bytes()

@@ -1,80 +1,75 @@
-"""The smallest adapter: one NumPy vector of weights, trained with SGD."""
+"""The smallest framework: one NumPy vector of weights, whose gradient the script computes itself."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Sequence
 from typing import Any
 
-from nodes.frameworks.description import DataInfo, Description, TensorInfo
-from nodes.frameworks.worker.loop import ScriptRun
-from nodes.frameworks.worker.sampling import Batch, Sampler
+import numpy as np
+
+from nodes.frameworks.description import Description
+from nodes.frameworks.group import Collective
+from nodes.frameworks.loop import Microbatch, Run
+from nodes.frameworks.loop.sums import SubtreeSum
+from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import Optimizer
-from paramserver.training.task import MicrobatchInfo, StepResult
 
 
-class NumpyRun(ScriptRun[list[int]]):
-    """Yields the indices of each microbatch, and keeps ``weights`` up to date in place."""
+class Model:
+    """Weights, and the gradient of the last step."""
 
-    def __init__(self, weights: Floats, data: DataInfo, optimizer: Optimizer) -> None:
-        super().__init__()
-        self._weights, self._data, self._optimizer = weights, data, optimizer
-        self._gradient_sum = weights * 0
+    def __init__(self, size: int) -> None:
+        self.weights, self.gradient = np.zeros(size, np.float32), np.zeros(size, np.float32)
+
+
+class _Numpy(Framework):
+    def capture(self, value: Any) -> tuple[str, Any] | None:
+        if isinstance(value, Model):
+            return "module", {"weights": value.weights}
+        return super().capture(value)
+
+    def restore(self, kind: str, tree: Any, into: Any) -> Any:
+        if kind != "module":
+            return super().restore(kind, tree, into)
+        into.weights[:] = tree["weights"]
+        return into
+
+
+_NUMPY = _Numpy()
+
+
+class NumpyRun(Run):
+    """The `Run` of a `Model`. It is its own `Gradients`."""
+
+    expects_overflow = False
+
+    def __init__(self, model: Model, *objects: object, microbatches: int | None = None) -> None:
+        self._model, self.sizes = model, [model.weights.size]
+        self._pending: Floats | None = None
+        description = Description(
+            framework="numpy", device="NumPy", parameters=self.sizes[0], microbatches=microbatches
+        )
+        super().__init__(_NUMPY, [model, *objects], description, seed=0)
 
     def backward(self, loss: float, gradient: Floats) -> None:
         """Record the microbatch's mean loss and mean gradient."""
-        self._gradient_sum = gradient * self._record_loss("run.backward()", loss, None)
+        factor = self._current_microbatch("run.backward()").record_loss(loss, None, "mean")
+        self._pending = (gradient * factor).astype(np.float32)
 
-    def _describe(self, epochs: int, max_steps: int | None) -> Description:
-        return Description(
-            framework="numpy",
-            tensors=(TensorInfo(names=("weights",), shape=self._weights.shape),),
-            optimizer=None if self._local else self._optimizer,
-            data=self._data,
-            epochs=epochs,
-            max_steps=max_steps,
-        )
+    def _gradients(self) -> NumpyRun:
+        return self
 
-    def _device(self) -> tuple[str, str]:
-        return "NumPy", "numpy"
+    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+        self._pending = None
 
-    def _read_weights(self, out: Floats) -> None:
-        out[: self._weights.size] = self._weights
+    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+        sums.add(0, self._pending)
 
-    def _use_weights(self, weights: Floats) -> None:
-        self._weights[:] = weights[: self._weights.size]
+    def send(self, collective: Collective, index: int, array: Any) -> None:
+        collective.send(index, array)
 
-    def _release_buffers(self) -> None:
+    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+        self._model.gradient = arrays[0] * np.float32(scale)
+
+    def close(self) -> None:
         pass
-
-    def _train(
-        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
-    ) -> Generator[list[int], None, StepResult]:
-        out.fill(0)
-        if indices := sampler.indices(batch):
-            yield indices
-            out[: self._weights.size] = self._gradient_sum
-        return StepResult(len(indices), {})
-
-    def _accumulate(
-        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo
-    ) -> Iterator[list[int]]:
-        yield sampler.indices(batch)
-
-    def _step(self) -> float:
-        rate = self._optimizer.rate_at(self.step)
-        self._weights -= rate * self._gradient_sum / (self._weight or 1)
-        return rate
-
-    def _download(self, weights: Floats, span: slice) -> None:
-        self._read_weights(weights)
-
-    def _upload(self, weights: Floats, span: slice) -> None:
-        self._use_weights(weights)
-
-    def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
-        return iter(())
-
-    def _finish(self, weights: Floats | None) -> None:
-        if weights is not None:
-            self._use_weights(weights)

@@ -1,25 +1,26 @@
 """A user's script that fits a linear model. Files in its directory make it slow or faulty.
 
-``slow`` delays each microbatch from step 5 on. ``start`` and ``finish`` hold it before and after the
-loop. While ``bug`` exists, step 20 raises. Each worker that passes the loop adds its PID to ``passed``,
-and each that runs the loop's ``finally`` block to ``unwound``.
+``slow`` delays each microbatch from step 5 on. ``start`` holds every worker before it joins, and
+``finish`` holds the main worker after the loop. While ``bug`` exists, step 20 raises. Each main worker
+that passes the loop adds its PID to ``passed``, and each worker that sets up adds its hash of a string
+and its first random number to ``set_up``. The main worker of each epoch adds its PID to ``main``.
 """
 
 import argparse
 import multiprocessing
 import os
+import random
 import sys
 import time
 from pathlib import Path
 
 import numpy as np
 
-from nodes.frameworks.description import DataInfo
+from nodes.frameworks.worker import host_first
 from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import Optimizer
-from tests.harness.numpy_scripts.adapter import NumpyRun
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
-EXAMPLES, BATCH_SIZE, RATE, EPOCHS = 60, 12, 2.0**-9, 80
+EXAMPLES, BATCH_SIZE, RATE, MOMENTUM, EPOCHS = 60, 12, 2.0**-10, 0.5, 40
 
 
 def make_data(width: int) -> tuple[Floats, Floats]:
@@ -36,7 +37,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Fits a line.")
     parser.add_argument("--width", type=int, default=3)
     parser.add_argument("--epochs", type=int, default=EPOCHS)
-    parser.add_argument("--mistake", choices=["break", "log", "after", "width"])
+    parser.add_argument("--mistake", choices=["alone", "log", "after", "width"])
     parser.add_argument("--children", action="store_true", help="like a data loader's workers")
     parser.add_argument("--spawn", action="store_true")
     options = parser.parse_args()
@@ -52,32 +53,39 @@ def main() -> None:
             target=time.sleep, args=(600,), daemon=True
         ).start()
     x, y = make_data(options.width)
-    weights = np.zeros(options.width, np.float32)
-    data = DataInfo(length=EXAMPLES, batch_size=BATCH_SIZE)
-    run = NumpyRun(weights, data, Optimizer(name="sgd", learning_rate=RATE))
-    try:
-        for rows in run.batches(options.epochs):
-            errors = x[rows] @ weights - y[rows]
-            run.backward(float(np.mean(errors**2)), errors @ x[rows] / len(rows))
-            print("in step", run.step)
-            if run.step >= 5 and Path("slow").exists():
-                time.sleep(0.3)
-            if run.step == 20 and Path("bug").exists():
-                raise ValueError(f"bad batch in process {os.getpid()}")
-            if run.step == 3 and options.mistake == "break":
-                break
-            if options.mistake == "log":
-                run.log(loss=0.0)
-    finally:
-        with Path("unwound").open("a") as file:
+    with host_first(), Path("set_up").open("a") as file:
+        print(hash("label"), random.random(), file=file)
+    if options.mistake == "alone":
+        return
+    model = Model(options.width)
+    run = NumpyRun(model, microbatches=3)
+    run.state.velocity = np.zeros(options.width, np.float32)
+    batches = list(np.arange(EXAMPLES).reshape(-1, BATCH_SIZE))
+    for epoch in run.epochs(options.epochs):
+        if run.is_main:
+            with Path("main").open("a") as file:
+                print(os.getpid(), file=file)
+        for batch in run.steps(batches):
+            for rows in batch:
+                errors = x[rows] @ model.weights - y[rows]
+                run.backward(float(np.mean(errors**2)), errors @ x[rows] / len(rows))
+                if run.step >= 5 and Path("slow").exists():
+                    time.sleep(0.1)
+                if run.step == 20 and Path("bug").exists():
+                    raise ValueError(f"bad batch in process {os.getpid()}")
+                if options.mistake == "log":
+                    run.log(loss=0.0)
+            run.state.velocity = MOMENTUM * run.state.velocity + model.gradient
+            model.weights -= RATE * run.state.velocity
+        print("finished epoch", epoch)
+    if run.is_main:
+        with Path("passed").open("a") as file:
             print(os.getpid(), file=file)
-    with Path("passed").open("a") as file:
-        print(os.getpid(), file=file)
-    hold("finish")
-    if options.mistake == "after":
-        raise OSError("the disk is full")
-    np.save("weights.npy", weights)
-    print("saved the weights")
+        hold("finish")
+        if options.mistake == "after":
+            raise OSError("the disk is full")
+        np.save("weights.npy", model.weights)
+        print("saved the weights")
 
 
 if __name__ == "__main__":

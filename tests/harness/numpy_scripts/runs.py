@@ -35,15 +35,22 @@ def events(home: Path, kind: str) -> list[dict[str, Any]]:
 
 
 def passed(home: Path) -> list[int]:
-    """Return the processes that have run the code after the loop."""
+    """Return the main workers that have begun the code after the loop."""
     path = home / "passed"
     return list(map(int, path.read_text().split())) if path.exists() else []
 
 
-def assert_trained(home: Path, epochs: int = regression.EPOCHS, tolerance: float = 1e-5) -> None:
+def assert_trained(home: Path, epochs: int = regression.EPOCHS) -> None:
     """Compare the weights that the script has saved with those of plain gradient descent."""
-    (x, y), weights = regression.make_data(3), np.zeros(3)
+    (x, y), weights, velocity = regression.make_data(3), np.zeros(3), np.zeros(3)
     for _ in range(epochs):
         for rows in np.arange(regression.EXAMPLES).reshape(STEPS_PER_EPOCH, -1):
-            weights -= regression.RATE * (x[rows] @ weights - y[rows]) @ x[rows] / len(rows)
-    np.testing.assert_allclose(np.load(home / "weights.npy"), weights, rtol=tolerance)
+            gradient = (x[rows] @ weights - y[rows]) @ x[rows] / len(rows)
+            velocity = regression.MOMENTUM * velocity + gradient
+            weights -= regression.RATE * velocity
+    np.testing.assert_allclose(np.load(home / "weights.npy"), weights, rtol=1e-5)
+
+
+def main_worker(home: Path) -> int:
+    """Return the process that has most recently been the main worker at the start of an epoch."""
+    return int((home / "main").read_text().split()[-1])

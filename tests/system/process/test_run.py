@@ -13,15 +13,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.numpy_scripts import regression
 from tests.harness.numpy_scripts.runs import (
     ENV,
+    STEPS_PER_EPOCH,
     assert_trained,
     copy_script,
     events,
+    main_worker,
     passed,
     start,
 )
-from tests.harness.process import Running, environment, run
+from tests.harness.process import Running, children_of, environment, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -37,45 +40,96 @@ def complete(home: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return run("paramserver", "run", *arguments, cwd=home, seconds=110, **ENV)
 
 
-def test_a_resumed_run_keeps_its_settings(home: Path) -> None:
-    sets = "mode=diloco", "train.compression=bf16", "diloco.learning_rate=1", "diloco.momentum=0"
-    options = [f"--set={text}" for text in sets]
-    done = complete(home, *SMALL, *options, "code/fit.py", "--epochs", "2")
-    assert done.returncode == 0, done.stderr
-    assert "DiLoCo is not bit-identical" in done.stdout
-    assert "but DiLoCo needs dozens" in done.stderr
-    assert "steps, diloco with bf16\n" in done.stderr
-    assert "local_steps" not in done.stdout, "more would leave even fewer rounds"
-    refused = complete(home, "--resume", "out", "--set", "train.compression=int8", "code/fit.py")
-    assert refused.returncode == 2
-    assert "train.compression: cannot change when resuming" in refused.stderr
-    done = complete(home, "--resume", "out", "code/fit.py", "--epochs", "4")
-    assert done.returncode == 0, done.stderr
-    assert "steps, diloco with bf16\n" in done.stderr
-    assert_trained(home, 4, tolerance=0.01)
+def alone(home: Path) -> bytes:
+    """Return the file of weights that the script saves when plain ``python`` runs it."""
+    (folder := home / "alone").mkdir()
+    command = [sys.executable, "../code/fit.py"]
+    subprocess.run(command, cwd=folder, env=environment(), timeout=110, check=True)
+    assert not (folder / "runs").exists()
+    return (folder / "weights.npy").read_bytes()
 
 
-def test_a_script_that_always_fails_is_given_up_and_resumes_once_fixed(home: Path) -> None:
+def advance(running: Running, home: Path, workers: int) -> None:
+    """Wait until the run has had ``workers`` joins in all, and has then trained another epoch."""
+    running.wait_until(lambda: len(events(home, "joined")) >= workers)
+    epochs = len(events(home, "epoch"))
+    running.wait_until(lambda: len(events(home, "epoch")) > epochs + 1)
+
+
+def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> None:
+    (home / "slow").touch()
+    options = ("--workers=3", "--shards=2", "--output=out", "--set=checkpoint.every=1")
+    with start(home, *options, "code/fit.py") as running:
+
+        def kill(*names: str) -> None:
+            for pid in [running.children()[name] for name in names]:
+                os.kill(pid, signal.SIGKILL)
+
+        advance(running, home, 3)
+        children, main = running.children(), main_worker(home)
+        kill(next(name for name in ("worker-1", "worker-2") if children[name] != main))
+        advance(running, home, 4)
+        kill("shard-0")
+        advance(running, home, 4)
+        running.wait_until(lambda: any(home.glob("out/checkpoints/log/*.ack")))
+        kill("worker-0", "worker-1", "worker-2")
+        running.wait_until(lambda: "(restart 1/" in running.stderr)
+        (home / "slow").unlink()
+        code, result = running.finish()
+    assert (code, result["steps"]) == (0, regression.EPOCHS * STEPS_PER_EPOCH), running.stderr
+    assert "; resuming from" in running.stderr
+    assert running.stderr.count("loading from code") == 1
+    assert (home / "weights.npy").read_bytes() == alone(home)
+
+
+@pytest.mark.long
+def test_a_frozen_worker_is_evicted_and_starts_its_script_again(home: Path) -> None:
+    (home / "slow").touch()
+    options = ("--workers=2", "--shards=1", "--output=out", "--set=cluster.timeout=4")
+    with start(home, *options, "code/fit.py", "--children") as running:
+        advance(running, home, 2)
+        frozen = main_worker(home)
+        forked = list(children_of(frozen))
+        os.kill(frozen, signal.SIGSTOP)
+        running.wait_until(lambda: bool(events(home, "evicted")))
+        os.kill(frozen, signal.SIGCONT)
+        advance(running, home, 3)
+        assert frozen in running.children().values()
+        assert not wait_for_exit(forked, 30)
+        (home / "slow").unlink()
+        code, result = running.finish()
+    assert (code, result["replaced_peers"]) == (0, 0), running.stderr
+    assert (home / "weights.npy").read_bytes() == alone(home)
+
+
+@pytest.mark.long
+def test_the_last_worker_saves_before_it_obeys_sigterm(home: Path) -> None:
+    (home / "slow").touch()
+    with start(home, *SMALL, "code/fit.py") as running:
+        advance(running, home, 1)
+        os.kill(running.children()["worker-0"], signal.SIGTERM)
+        code, result = running.finish()
+    assert code == 75, running.stderr
+    (home / "slow").unlink()
+    resumed = run(*shlex.split(result["resume"]), cwd=home, **ENV)
+    assert resumed.returncode == 0, resumed.stderr
+    (steps,) = re.findall(r", after (\d+) steps", resumed.stderr)
+    assert int(steps) >= result["steps"] > 0
+    assert (home / "weights.npy").read_bytes() == alone(home)
+
+
+def test_a_script_that_fails_in_all_workers_ends_the_run_with_one_traceback(home: Path) -> None:
     (home / "bug").touch()
-    failed = complete(home, *SMALL, "--json", "code/fit.py", "--epochs", "6")
+    failed = complete(home, "--workers=2", "--output=out", "--json", "code/fit.py", "--epochs", "6")
     result = json.loads(failed.stdout)
-    assert (failed.returncode, result["status"], result["steps"]) == (1, "failed", 20), (
-        failed.stderr
-    )
-    assert result["replaced_peers"] == 2
+    assert (failed.returncode, result["status"]) == (1, "failed"), failed.stderr
     assert failed.stderr.count("Traceback") == 1
     files = re.findall(r'File "(.*?)"', failed.stderr)
     assert set(files) == {str(home / "code/fit.py")}
-    assert "paramserver: worker-0: ValueError: bad batch" in failed.stderr.splitlines()[-1]
+    assert re.match(
+        r"paramserver: worker-\d: ValueError: bad batch", failed.stderr.splitlines()[-1]
+    )
     assert not passed(home)
-
-    (home / "bug").unlink()
-    resume = shlex.split(result["resume"])
-    assert resume[-3:] == ["code/fit.py", "--epochs", "6"]
-    resumed = run(*resume, cwd=home, **ENV)
-    assert resumed.returncode == 0, resumed.stderr
-    assert resumed.stdout.startswith("loading --epochs 6 from code\nsaved the weights\ndone after")
-    assert_trained(home, 6)
 
 
 @pytest.mark.long
@@ -83,14 +137,14 @@ def test_a_script_that_always_fails_is_given_up_and_resumes_once_fixed(home: Pat
     ("arguments", "shown", "error"),
     [
         ("--help", "Fits a line.", "code/fit.py ended without training"),
-        ("--depth 3", "unrecognized arguments: --depth", "exited with code 2 before its training"),
-        ("--mistake break", "", "instead of `break`, pass max_steps="),
+        ("--depth 3", "unrecognized arguments: --depth", "exited with code 2 before it called"),
+        ("--mistake alone", "", r"without training: add `run = paramserver.torch.prepare\("),
         (
             "--mistake log",
             "",
-            r"code/fit.py:\d+: run.log\(\): the loss is .*at `run.log\(loss",
+            r"code/fit.py:\d+: run.log\(\): the run reports .*at `run.log\(loss",
         ),
-        ("--mistake width", "", "does not match run .*: the model has parameter weights"),
+        ("--mistake width", "", "does not match run .*: it has parameters = "),
     ],
 )
 def test_a_mistake_gets_one_line_and_no_retry(
@@ -108,18 +162,18 @@ def test_a_mistake_gets_one_line_and_no_retry(
 
 
 @pytest.mark.long
-def test_an_error_after_the_loop_keeps_the_model_and_a_resume_repeats_that_code(home: Path) -> None:
+def test_an_error_after_the_loop_keeps_a_checkpoint_and_a_resume_repeats_that_code(
+    home: Path,
+) -> None:
     script = ("code/fit.py", "--epochs", "2")
     failed = complete(home, *SMALL, *script, "--mistake", "after")
     assert failed.returncode == 1
     assert failed.stderr.count("Traceback") == 1
-    assert "the code after the loop failed on worker-0: OSError: the disk is full" in failed.stderr
-    assert (home / "out/model.safetensors").exists()
-    assert len(passed(home)) == 1
+    assert "worker-0: OSError: the disk is full" in failed.stderr.splitlines()[-1]
+    assert len(passed(home)) == 2
 
     other = complete(home, *SMALL, "--resume", "out", *script, "--width", "4")
-    assert other.returncode == 2
-    assert "does not match the checkpoint" in other.stderr
+    assert other.returncode == 2, other.stderr
     assert (
         "paramserver run --resume out" in run("paramserver", "runs", "list", "out", cwd=home).stdout
     )
@@ -136,10 +190,10 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
     with start(home, *SMALL, "code/fit.py") as running:
         running.wait_until(lambda: bool(events(home, "epoch")))
         (command,) = re.findall(r"on this machine with: (.*)", running.stderr)
-        refused = run(*shlex.split(command), "--epochs", "7", cwd=home)
+        refused = run(*shlex.split(command), "--width", "7", cwd=home)
         assert refused.returncode == 2
-        assert "epochs is 7, but 80 in the run" in refused.stderr
-        running.wait_until(lambda: "epochs is 7, but 80 in the run" in running.stderr)
+        assert "parameters = 7" in refused.stderr
+        running.wait_until(lambda: "parameters = 7" in running.stderr)
         with Running(*shlex.split(command), cwd=home) as joiner:
             running.wait_until(lambda: len(events(home, "joined")) == 2)
             os.kill(running.children()["worker-0"], signal.SIGTERM)
@@ -156,7 +210,8 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
 
     (home / "slow").unlink()
     assert run(*shlex.split(result["resume"]), cwd=home, **ENV).returncode == 0
-    assert_trained(home)
+    assert (home / "weights.npy").read_bytes() == alone(home)
+    assert len(set((home / "set_up").read_text().splitlines())) == 1
 
 
 @pytest.mark.long
@@ -164,7 +219,7 @@ def test_a_run_waits_for_a_slow_start_and_for_its_only_workers_replacement(home:
     (home / "slow").touch()
     (home / "start").touch()
     with start(home, *SMALL, "--set", "cluster.recovery_timeout=8", "code/fit.py") as running:
-        running.wait_until(lambda: "waiting for worker-0 to reach the training" in running.stderr)
+        running.wait_until(lambda: "waiting for worker-0 to call prepare()" in running.stderr)
         (home / "start").unlink()
         running.wait_until(lambda: bool(events(home, "epoch")))
         (home / "start").touch()
@@ -224,35 +279,4 @@ def test_a_worker_with_the_secret_joins_by_address(home: Path) -> None:
             assert running.finish()[0] == 0, running.stderr
             assert joiner.process.wait(60) == 0
     assert len(passed(home)) == 1
-    assert (home / "unwound").read_text() == (home / "passed").read_text()
     assert_trained(home)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("fault", "code", "text"),
-    [
-        ("", 0, "done after 6 epochs"),
-        ("bug", 1, "ValueError: bad batch"),
-        ("break", 2, "pass max_steps="),
-    ],
-)
-def test_python_runs_a_script_by_itself(home: Path, fault: str, code: int, text: str) -> None:
-    if fault == "bug":
-        (home / "bug").touch()
-    mistake = ["--mistake", "break"] if fault == "break" else []
-    done = subprocess.run(
-        [sys.executable, "code/fit.py", "--epochs", "6", *mistake],
-        cwd=home,
-        env=environment(**ENV),
-        capture_output=True,
-        text=True,
-        timeout=110,
-        check=False,
-    )
-    assert done.returncode == code, done.stderr
-    assert text in done.stderr
-    if not fault:
-        assert list(home.glob("runs/fit-*/checkpoints/log/*.ack"))
-        assert done.stdout.endswith("in step 29\nsaved the weights\n")
-        assert_trained(home, 6)

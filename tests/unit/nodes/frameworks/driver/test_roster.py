@@ -8,29 +8,22 @@ from typing import Any, cast
 
 import pytest
 
-from nodes.frameworks.description import DataInfo, Description, TensorInfo
+from nodes.frameworks.description import Description
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker.output import Output
 from nodes.run.peers import plan_peers
-from paramserver.config.spec.table import Optimizer
 from paramserver.errors import UserError
 from paramserver.scheduler.run_document import RunDocument
 
-SCRIPT = Description(
-    framework="numpy",
-    tensors=(TensorInfo(names=("w",), shape=(3,)),),
-    optimizer=Optimizer(learning_rate=0.1),
-    data=DataInfo(length=8, batch_size=4),
-    epochs=1,
-)
-OTHER = SCRIPT.model_copy(update={"epochs": 2})
+SCRIPT = Description(framework="numpy", parameters=3)
+OTHER = SCRIPT.model_copy(update={"parameters": 2})
 CRASH = ScriptEnd(1, "ValueError", 'Traceback:\n  File "a.py", line 3\nValueError\n')
 
 
-def report(name: str, incarnation: int = 1, host: str = "here", **fields: Any) -> ReportScript:
-    return ReportScript("r", name, incarnation, host, "h:1", **fields)
+def report(name: str, incarnation: int = 1, **fields: Any) -> ReportScript:
+    return ReportScript("r", name, incarnation, **fields)
 
 
 def progress(steps: int, **workers: int) -> RunDocument:
@@ -39,31 +32,31 @@ def progress(steps: int, **workers: int) -> RunDocument:
 
 
 def training(*names: str) -> Roster:
-    roster = Roster("r", names, "here")
+    roster = Roster("r", names)
     for name in names:
-        assert roster.record(report(name), SCRIPT, 0).action == "train"
+        assert roster.record(report(name, step=0), SCRIPT, 0).accepted
     roster.observe(progress(0))
     return roster
 
 
 def test_a_worker_started_by_hand_neither_defines_nor_fails_the_run() -> None:
-    roster = Roster("r", ["a", "b"], "here")
-    assert roster.record(report("guest"), OTHER, 0).action == "wait"
-    assert roster.record(report("a"), SCRIPT, 0).action == "train"
-    refusal = roster.record(report("guest"), OTHER, 0)
-    assert (refusal.action, refusal.exit_code) == ("exit", 2)
-    assert "epochs is 2, but 1" in refusal.reason
+    roster = Roster("r", ["a", "b"])
+    assert not roster.record(report("guest"), OTHER, 0).accepted
+    assert roster.record(report("a"), SCRIPT, 0).accepted
+    refusal = roster.record(report("guest"), OTHER, 0).end
+    assert refusal is not None
+    assert (refusal.exit_code, "parameters = 2" in refusal.error) == (2, True)
     assert (roster.error, roster.ready) == (None, 1)
     roster.record(report("b"), OTHER, 0)
     assert isinstance(roster.error, UserError)
 
 
 def test_lines_are_shown_once_despite_workers_and_repeated_reports() -> None:
-    roster = Roster("r", ["a", "b"], "here")
-    same, own = Line("stdout", "loading"), Line("stderr", "no such file")
+    roster = Roster("r", ["a", "b"])
+    same, own = Line("stdout", "loading"), Line("stderr", "no such file", number=1)
     for name in "aab":
         roster.record(report(name, lines=[same]), None, 0)
-    roster.record(report("b", first_line=1, lines=[own], end=ScriptEnd(1, "failed")), None, 0)
+    roster.record(report("b", lines=[own], end=ScriptEnd(1, "failed")), None, 0)
     assert roster.messages == [same, own]
     assert str(roster.error) == "b: failed"
 
@@ -79,7 +72,7 @@ def test_only_long_progress_forgives_exceptions(
     for attempt in range(1, MAX_FAILURES + 1):
         roster.record(report("a", attempt), SCRIPT, (attempt - 1) * seconds)
         roster.observe(progress(attempt * advances, a=attempt))
-        roster.record(report("a", attempt, end=CRASH), None, attempt * seconds)
+        roster.record(report("a", attempt, step=attempt, end=CRASH), None, attempt * seconds)
         verdicts.append(roster.review("a") == "final")
     assert verdicts == [False] * (MAX_FAILURES - 1) + [given_up]
     assert sum("Traceback" in line.text for line in roster.messages) == 1
@@ -93,31 +86,50 @@ def test_a_death_is_forgiven_only_after_the_workers_own_work() -> None:
     ]
 
 
-def test_one_worker_finishes_and_a_replaced_one_is_fenced() -> None:
+@pytest.mark.parametrize(
+    ("failures", "fails"),
+    [("ab", False), ("abc", True), ("Ab", False), ("AB", True)],  # a capital is the main worker
+)
+def test_an_exception_that_restarts_cannot_fix_fails_the_run(failures: str, fails: bool) -> None:
+    roster = training("a", "b", "c")
+    for name in failures:
+        roster.record(report(name.lower(), main=name.isupper(), step=7, end=CRASH), None, 0)
+    assert (roster.error is not None) == fails
+
+
+def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     roster = training("a", "b")
-    roster.record(report("a", host="far"), None, 0)
-    assert roster.choose_finisher(0)
-    assert not roster.choose_finisher(0)
-
-    def actions() -> list[str]:
-        return [roster.record(report(name), None, 0).action for name in "ab"]
-
-    assert actions() == ["train", "finish"]
-    roster.presume_dead(roster.workers["b"], "was silent")
-    assert roster.choose_finisher(0)
-    assert actions() == ["finish", "exit"]
-    roster.record(report("b", end=ScriptEnd(0)), None, 0)
-    assert not roster.completed
+    setup, first, second = Line("stdout", "x"), Line("stdout", "1", 40), Line("stdout", "2", 40, 1)
+    roster.record(report("a", main=True, lines=[setup, first], status="10%"), None, 0)
+    roster.record(report("a", 2, lines=[setup]), None, 0)
+    assert roster.status == ""
+    roster.record(report("b", main=True, lines=[first, second], status="20%"), None, 0)
+    assert (roster.messages, roster.status) == ([setup, first, second], "20%")
+    roster.begin_attempt()
+    roster.record(report("a", 2, main=True, lines=[first]), None, 0)
+    assert roster.messages == [setup, first, second, first]
 
 
-def test_output_keeps_the_last_state_of_a_progress_bar() -> None:
+def test_output_keeps_the_last_state_of_nested_progress_bars() -> None:
     output = Output()
     for piece in (b"one\r", b"\n\r 10%", b"\r 20%"):
         output.write("stderr", piece)
-    assert output.status == "20%"
-    output.pause()
-    output.write("stdout", b"in the loop\n")
-    assert [line.text for line in output.peek()] == ["one", " 20%"]
+    for inner in (b"\r1/2", b"\r2/2"):
+        for piece in (b"\n", inner, b"\x1b[A"):  # as from tqdm
+            output.write("stderr", piece)
+    assert output.status == " 20%\n2/2"
+    output.close()
+    output.write("stdout", b"too late\n")
+    assert [(line.text, line.number) for line in output.take()] == [("one", 0), (" 20%", 1)]
+
+
+def test_each_worker_gets_its_own_gpu_by_default(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setitem(os.environ, "HIP_VISIBLE_DEVICES", "1,2")
+    peers = plan_peers(load_script_config([], {"cluster.peers": 3}), "r", tmp_path, script=["a.py"])
+    workers = [peers.job.commands[name] for name in sorted(peers.workers)]
+    assert [one.environment["HIP_VISIBLE_DEVICES"] for one in workers] == ["1", "2", "1"]
 
 
 def test_workers_share_the_visible_gpus_and_options_precede_the_script(
