@@ -2,22 +2,14 @@
 
 from typing import Any
 
-from nodes.frameworks.description import DataInfo, Description, TensorInfo
+from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.task import ScriptTask
-from paramserver.config.spec.table import Optimizer
 
 
 def task(option: int | None = None, **fields: Any) -> ScriptTask:
-    description = Description(
-        framework="torch",
-        tensors=(TensorInfo(names=("bias",), shape=(3,)),),
-        optimizer=Optimizer(name="sgd"),
-        data=DataInfo(length=10, batch_size=4),
-        epochs=1,
-        **fields,
-    )
-    return ScriptTask(description, ScriptConfig(), option)
+    settings = ScriptConfig.model_validate({"train": {"microbatches": option}})
+    return ScriptTask(Description(framework="torch", **fields), settings)
 
 
 def test_the_limit_is_that_of_the_run() -> None:

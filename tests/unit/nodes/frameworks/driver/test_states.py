@@ -1,0 +1,74 @@
+"""A script's state reaches the driver and the joining workers, as a link or in pieces."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from nodes.frameworks.driver.states import StateService
+from nodes.frameworks.messages import PIECE_BYTES, PutState, ScriptSetup
+from nodes.frameworks.worker.link import DriverStore, WorkerFiles
+from paramserver.errors import BadMessage, Rejected
+from paramserver.rpc import collect_handlers
+from paramserver.training import SavedState
+
+
+class Cluster:
+    """Stands in for the driver of attempt 1, and for a link that delivers every request twice."""
+
+    def __init__(self, service: StateService) -> None:
+        self.spec, self.plan = SimpleNamespace(attempt=1, timeout=60), SimpleNamespace(resume=None)
+        self.commits: list[tuple[bytes, int]] = []
+        self.damages, self._handlers = False, collect_handlers(service)
+
+    async def commit_state(self, file: Path, step: int) -> None:
+        self.commits.append((await asyncio.to_thread(file.read_bytes), step))
+
+    async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
+        body = body[::-1] if self.damages and isinstance(message, PutState) else body
+        request: Any = SimpleNamespace(message=message, body=memoryview(body))
+        for _ in range(2):
+            response = await self._handlers[type(message)](request)
+        if into is not None:
+            into[:] = bytes(response.body[0])[:: -1 if self.damages else 1]
+        return response.message
+
+
+@pytest.mark.parametrize("shared", [True, False])
+async def test_a_state_is_committed_once_and_served_to_its_joiners(
+    shared: bool, tmp_path: Path, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    content = rng.bytes(PIECE_BYTES + 100)
+    async with StateService(tmp_path) as service:
+        cluster: Any = Cluster(service)
+        service.begin_attempt(cluster)
+        setup = ScriptSetup("r", "", "0", str(service.folder) if shared else "/elsewhere")
+        main, joiner = (DriverStore(cluster, WorkerFiles(setup, n), cluster.spec) for n in "ab")
+
+        async def publish(step: int, generation: int) -> None:
+            (file := main.files.new()).write_bytes(content)
+            await main.publish(SavedState(file, step, generation, checkpoint=True))
+
+        assert await joiner.fetch(None) is None
+        for generation in (2, 3):
+            await publish(10 * generation, generation)
+        assert cluster.commits == [(content, 20), (content, 30)]
+        assert len(list(service.folder.iterdir())) == 2, "only the newest states are kept"
+        with pytest.raises(Rejected, match="generation 2"):
+            await joiner.fetch(2)
+        fetched = await joiner.fetch(3)
+        assert fetched is not None
+        assert (fetched.read_bytes(), joiner.files.fetched_step) == (content, 30)
+        assert (fetched.stat().st_nlink > 1) == shared
+        if not shared:
+            cluster.damages = True
+            for transfer in (joiner.fetch(3), publish(40, 4)):
+                with pytest.raises(BadMessage, match="damaged"):
+                    await transfer
+    assert not service.folder.exists()
