@@ -63,6 +63,7 @@ nav:
       - concepts/slow-networks.md
       - concepts/failures.md
       - concepts/replication.md
+      - concepts/scripts.md
       - concepts/sparse-tables.md
       - concepts/checkpoints.md
       - concepts/data-delivery.md

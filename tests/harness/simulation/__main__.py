@@ -55,6 +55,9 @@ def simulate(
     faulty_disk: Annotated[
         bool, typer.Option("--faulty-disk", help="Damage the checkpoints of tables and runs.")
     ] = False,
+    scripts: Annotated[
+        bool, typer.Option("--scripts", help="Simulate workers that execute a script.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -78,6 +81,7 @@ def simulate(
         storage=storage,
         slow_network=slow_network,
         faulty_disk=faulty_disk,
+        scripts=scripts,
     ):
         completed += 1
         events.update(result.events)

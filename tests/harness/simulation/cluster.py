@@ -20,6 +20,7 @@ from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
+from paramserver.training.replica.role import ReplicaRole
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticBackend
@@ -62,6 +63,7 @@ class Member:
         """How many times faster than `Cluster.work` it computes."""
         self.process = Process(name)
         self.peer: Peer | None = None
+        self.role: WorkerRole | ReplicaRole | None = None
         self.document: StatusStub | None = None
         self.starts = 0
         self.down = False
@@ -100,11 +102,15 @@ class Member:
                 return
 
     async def _serve(self, peer: Peer, ended: asyncio.Event) -> None:
-        if self._cluster.service is None or not self.shard:
+        if self._cluster.script is not None and isinstance(self.role, ReplicaRole):
+            work = self._cluster.script(self.role)
+        elif self._cluster.service is not None and self.shard:
+            work = self._cluster.service(self, peer)
+        else:
             await ended.wait()
             return
         async with asyncio.TaskGroup() as group:
-            service = group.create_task(self._cluster.service(self, peer))
+            service = group.create_task(work)
             await ended.wait()
             service.cancel()
 
@@ -143,12 +149,14 @@ class Member:
             return self.document
 
         is_candidate = self.shard or self.worker
+        if self.worker:
+            self.role = ReplicaRole("run") if cluster.script else WorkerRole(ArithmeticBackend())
         self.peer = Peer(
             cluster.config_of(self.name),
             me,
             b"",
             shard=self.shard,
-            role=WorkerRole(ArithmeticBackend()) if self.worker else None,
+            role=self.role,
             join=cluster.address if self is not cluster.host else None,
             candidate=is_candidate,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
@@ -228,6 +236,8 @@ class Cluster:
         """The shards' ``cluster.storage``."""
         self.service: Callable[[Member, Peer], Coroutine[None, None, None]] | None = None
         """Runs beside each shard's peer."""
+        self.script: Callable[[ReplicaRole], Coroutine[None, None, None]] | None = None
+        """If set, each worker executes it instead of training a recipe."""
         self.host_port = 0
         """A fixed port lets the host restart at the same address."""
         self.first_map = b""

@@ -40,6 +40,7 @@ from tests.harness.simulation.replays import ReplayChecker
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
+from tests.harness.simulation.scripts import ScriptScenario, run_script_scenario
 from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
 from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
@@ -94,12 +95,14 @@ def simulate(
     storage: bool = False,
     slow_network: bool = False,
     faulty_disk: bool = False,
+    scripts: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
     With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
     shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
-    a table or a run has its checkpoints on a disk that fails.
+    a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
+    script.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -107,6 +110,8 @@ def simulate(
     scenario = (
         DurableScenario.generate(seed, rows=rows)
         if durable
+        else ScriptScenario.generate(seed)
+        if scripts
         else DiskScenario.generate(seed, rows=rows)
         if faulty_disk
         else generate_slow_network(seed)
@@ -117,7 +122,7 @@ def simulate(
 
 
 def simulate_scenario(
-    scenario: Scenario | DurableScenario | DiskScenario | DetachedScenario,
+    scenario: Scenario | DurableScenario | DiskScenario | DetachedScenario | ScriptScenario,
     seed: int,
     *,
     storage: bool = False,
@@ -154,6 +159,8 @@ def simulate_scenario(
                 if isinstance(scenario, DurableScenario)
                 else run_disk_scenario(scenario, loop, trace, Path(directory), events)
                 if isinstance(scenario, DiskScenario)
+                else run_script_scenario(scenario, loop, trace, Path(directory), events)
+                if isinstance(scenario, ScriptScenario)
                 else run_detached_scenario(scenario, loop, trace, Path(directory))
                 if isinstance(scenario, DetachedScenario)
                 else _run_scenario(scenario, loop, trace, Path(directory), ledger, storage=storage)

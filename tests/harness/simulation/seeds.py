@@ -22,6 +22,7 @@ def run_seeds(
     storage: bool = False,
     slow_network: bool = False,
     faulty_disk: bool = False,
+    scripts: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     run = partial(
@@ -32,6 +33,7 @@ def run_seeds(
         storage=storage,
         slow_network=slow_network,
         faulty_disk=faulty_disk,
+        scripts=scripts,
     )
     if jobs == 1:
         yield from map(run, seeds)

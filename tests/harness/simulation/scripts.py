@@ -1,0 +1,460 @@
+"""Simulates the run of a script, whose workers are coroutines around real replicas.
+
+Each collective has arrays of three kinds. Integer gradients depend on the script's state, and their
+total is known exactly. Large and small floats reveal the order of the additions. Noise differs each
+time that a part is computed, like dropout with an unseeded generator; the replicas add its total to
+their state, and compare that state in the next collective.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.base.spans import Span
+from paramserver.checkpoint.runs.run_log import RunLog
+from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, open_log
+from paramserver.config.spec.reduction import children
+from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
+from paramserver.config.spec.slicing import MIN_SLICE_BYTES
+from paramserver.config.spec.table import TableSpec
+from paramserver.errors import RunEnded, TryAgain, Unreachable, UserError
+from paramserver.peer.peer import Peer
+from paramserver.scheduler.run_document import RunDocument
+from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive
+from paramserver.training.replica.interface import SavedState, StepSummary, Total
+from paramserver.training.replica.layout import layout_of
+from paramserver.training.replica.replica import Replica
+from paramserver.training.replica.role import ReplicaRole
+from paramserver.training.result import Result
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.faults import KINDS, TERMINATE, Fault, inject
+from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.scenario import RECOVERY_TIMEOUT
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
+
+EXAMPLES, STEPS_PER_EPOCH = 12, 4
+RUN_TIMEOUT = 200.0
+FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
+LIMITS = (
+    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 8),
+    ("paramserver.training.replica.collective.MAX_POLLS", 3),
+    ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
+    ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
+    ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptScenario:
+    """A cluster, a script and its faults; the fields are those of `Scenario`.
+
+    Attributes:
+        steps: The script's steps.
+        interrupts: The step in which a shard and a worker die, just when the first replica has its
+            total. The other replicas may then lack it, and the dead worker's parts.
+    """
+
+    members: tuple[tuple[bool, bool], ...]
+    spec: RunSpec
+    steps: int
+    work: float
+    speeds: tuple[int, ...] = ()
+    slow: float = 0.0
+    lossy: float = 0.0
+    replicas: int = 2
+    faults: tuple[Fault, ...] = ()
+    joins: tuple[tuple[float, str], ...] = ()
+    stops_after: int | None = None
+    interrupts: int | None = None
+    limits: tuple[tuple[str, int], ...] = LIMITS
+
+    @classmethod
+    def generate(cls, seed: int) -> ScriptScenario:
+        """Generate the scenario of a seed."""
+        rng = Random(seed)
+        members = [(True, rng.random() < 0.25) for _ in range(rng.choice((1, 2, 2, 3)))]
+        members += [(False, True)] * rng.choice((1, 2, 2, 3))
+        names = [f"peer-{index}" for index in range(len(members))]
+        workers = [name for name, (_, worker) in zip(names, members, strict=True) if worker]
+        steps, work = rng.choice((4, 8)), rng.choice((0.005, 0.05, 0.2))
+        timeout, duration = rng.choice((2.0, 4.0)), 0.3 + steps * (work + 0.03)
+        late = [name for name in workers[1:] if name != names[0] and rng.random() < 0.25]
+        faults: list[Fault] = []
+        for _ in range(rng.choice((0, 1, 1, 2, 2, 3))):
+            at = rng.uniform(0.1, duration)
+            if faults and rng.random() < 0.4:
+                at = faults[-1].at + rng.uniform(0.0, 0.1)
+            seconds = rng.choice((0.1, 0.5, 2.0)) * timeout * rng.uniform(0.5, 1.0)
+            kind, (target, other) = rng.choice(FAULT_KINDS), rng.sample(["host", *names], 2)
+            target = other if kind == TERMINATE and target == "host" else target
+            faults.append(Fault(kind, at, seconds, target, other))
+        if rng.random() < 0.1:  # all workers die, or leave
+            kind, at = rng.choice(("crash", TERMINATE)), rng.uniform(0.1, duration)
+            faults += [Fault(kind, at, rng.uniform(0.1, 2.0), name, name) for name in workers]
+        spec = script_spec(
+            rng.randint(1, len(workers) + 2),
+            seed=seed,
+            elastic_microbatches=rng.random() < 0.3,
+            min_workers=rng.randint(1, len(workers) - len(late)),
+            min_shards=sum(
+                shard and name not in late for name, (shard, _) in zip(names, members, strict=True)
+            ),
+            timeout=timeout,
+        )
+        return cls(
+            tuple(members),
+            spec,
+            steps,
+            work,
+            tuple(rng.choice((1, 1, 3)) for _ in members),
+            rng.choice((0.0, 0.02, 0.1)),
+            rng.choice((0.0, 0.0, 0.003)),
+            rng.choice((1, 2, 2, 3)),
+            tuple(sorted(faults, key=lambda fault: fault.at)),
+            tuple((rng.uniform(0.2, duration), name) for name in late),
+            rng.randrange(steps) if rng.random() < 0.1 else None,
+            rng.randrange(steps) if rng.random() < 0.25 else None,
+        )
+
+    def __str__(self) -> str:
+        roles = "".join({(1, 1): "b", (1, 0): "s", (0, 1): "w"}[member] for member in self.members)
+        return (
+            f"script {roles}, {self.steps} steps of {self.spec.table.microbatches} microbatches, "
+            f"timeout {self.spec.timeout}, work {self.work}, {self.replicas} replicas, slow "
+            f"{self.slow}, lossy {self.lossy}, stops after {self.stops_after}, interrupts "
+            f"{self.interrupts}, joins {self.joins}: {'; '.join(map(str, self.faults))}"
+        )
+
+
+def script_spec(microbatches: int, **settings: object) -> RunSpec:
+    """Return the specification of a script's run."""
+    table = TableSpec(
+        size=MIN_SLICE_BYTES,
+        consistency="bsp",
+        microbatches=microbatches,
+        min_slice_bytes=MIN_SLICE_BYTES,
+    )
+    fixed = {"name": "run", "task": SCRIPT_TASK, "examples": 1, "table": table}
+    return RunSpec.model_validate({**fixed, "recovery_timeout": RECOVERY_TIMEOUT, **settings})
+
+
+@dataclass(slots=True)
+class State:
+    """A script's state: a hash of all exact totals, and one of all noise."""
+
+    step: int = 0
+    weights: int = 0
+    noise: int = 0
+
+
+def sizes_of(seed: int, step: int) -> Iterator[tuple[int, int, int, int, int]]:
+    """Yield the sizes of the integers, an unused array, floats, noise and a rare array."""
+    rng = Random(seed * 1000 + step)
+    for _ in range(rng.choice((1, 1, 2))):
+        yield rng.choice((1, 7, 60)), rng.choice((0, 30)), 5, rng.choice((1, 20)), 9
+
+
+def integers(weights: int, examples: Span, size: int) -> Floats:
+    """Return the exact gradient of some examples."""
+    grid = np.arange(examples.start + 1, examples.stop + 1)[:, None] * np.arange(1, size + 1)
+    return ((grid + weights) % 251).sum(0).astype(np.float32)
+
+
+def floats(parts: Span) -> Floats:
+    """Return the sum of some parts' floats, which is different in any other order."""
+    if len(parts) == 1:
+        return np.roll(np.array([1e8, 1, -1e8, 3, 0.1], np.float32), parts.start)
+    left, right = children(parts)
+    return floats(left) + floats(right)
+
+
+def expected_weights(seed: int, steps: int) -> int:
+    """Return the weights that one undisturbed process would reach."""
+    weights = 0
+    for step in range(steps):
+        for sizes in sizes_of(seed, step):
+            weights = zlib.crc32(integers(weights, Span(0, EXAMPLES), sizes[0]).tobytes(), weights)
+    return weights
+
+
+class Store:
+    """The `StateStore` of one attempt, which calls the driver directly after a delay."""
+
+    def __init__(self, run: ScriptRun, spec: RunSpec) -> None:
+        self._run, self._attempt, self._process = run, spec.attempt, run.loop.running()
+
+    async def _reach_driver(self) -> Driver:
+        run = self._run
+        await asyncio.sleep(run.loop.random.uniform(0.0, 0.1))
+        if (self._process.name, "host") in run.cluster.fabric.silent:
+            raise Unreachable("the driver is unreachable")
+        if run.driver is None or run.driver.spec.attempt != self._attempt:
+            raise TryAgain("the attempt has ended")
+        return run.driver
+
+    async def publish(self, state: SavedState) -> None:
+        """Keep a state for joiners, and let the driver commit it."""
+        run, driver = self._run, await self._reach_driver()
+        if state.generation is not None:
+            run.published[self._attempt, state.generation] = state.file
+        if state.checkpoint:
+            context = run.cluster.host.process.context.copy()
+            task = run.loop.create_task(
+                driver.commit_state(state.file, state.step), context=context
+            )
+            run.commits.append(task)
+            await asyncio.shield(task)
+
+    async def fetch(self, generation: int | None) -> Path | None:
+        """Return a published state, or that of the attempt's checkpoint."""
+        resume = (await self._reach_driver()).plan.resume
+        if generation is not None:
+            self._run.events["joins"] += 1
+            return self._run.published[self._attempt, generation]
+        if resume is not None:
+            self._run.events["resumes"] += 1
+            resume.checkpoint.fetch(STATE_FILE, file := self._run.new_file())
+            return file
+        return None
+
+
+class ScriptRun:
+    """The driver and the script of a scenario.
+
+    Attributes:
+        state: The run's latest document.
+        ends: How often the code has run that only the main worker runs at the script's end.
+        errors: The `UserError` of each worker that has ended with one.
+    """
+
+    def __init__(
+        self, scenario: ScriptScenario, cluster: Cluster, directory: Path, events: Counter[str]
+    ) -> None:
+        self.scenario, self.cluster, self.events = scenario, cluster, events
+        self.loop, self._directory = cluster.fabric.loop, directory
+        self.driver: Driver | None = None
+        self.state: RunDocument | None = None
+        self.published: dict[tuple[int, int], Path] = {}
+        self.commits: list[asyncio.Task[None]] = []
+        self.faults: list[asyncio.Task[None]] = []
+        self.errors: dict[str, str] = {}
+        self.ends = self._files = 0
+        self._stops_after, self._interrupts = scenario.stops_after, scenario.interrupts
+
+    def new_file(self) -> Path:
+        """Return the path for a new state."""
+        self._files += 1
+        (folder := self._directory / f"state-{self._files}").mkdir()
+        return folder / STATE_FILE
+
+    def _receive(self, state: RunDocument) -> None:
+        self.state = state
+        if self.driver and self._stops_after is not None and state["steps"] >= self._stops_after:
+            self._stops_after = None
+            self.driver.stop("simulation")
+
+    async def drive(self, peer: Peer) -> State:
+        """Drive the run to its end, and resume it whenever it is stopped; return the final state."""
+        given, output = self.scenario.spec, self._directory
+        while True:
+            plan = Plan(
+                ArithmeticTask(given, output),
+                given.name,
+                0.3,
+                keep_checkpoints=2,
+                log=RunLog(open_log(output)),
+                export_state=lambda state, model: shutil.copyfile(state, model) and None,
+            )
+            plan = replace(plan, resume=plan.latest_resume())
+            spec = plan.spec(workers=1, min_workers=given.min_workers, min_shards=given.min_shards)
+            if self.driver is not None:  # the workers must not mistake it for an earlier attempt
+                spec = spec.model_copy(update={"attempt": self.driver.spec.attempt + 1})
+            result = Result(spec.name, "simulation")
+            driver = Driver(plan, spec, peer, output, self._receive)
+            try:
+                await drive(driver, result, partial(setattr, self, "driver"), restarts=MAX_RESTARTS)
+            except TryAgain:
+                if self.driver is None or not self.driver.stopping:
+                    raise
+                continue
+            if result.status == "done":
+                return State(**json.loads((output / MODEL_FILE).read_text()))
+            if result.status != "stopped":
+                raise InvariantViolation(f"the run has {result.status}: {result.error}")
+            self.events["stops"] += 1
+
+    async def work(self, role: ReplicaRole) -> None:
+        """Execute the script in a worker. Its process restarts after an error."""
+        try:
+            replica = await role.join(partial(Store, self))
+            await self._script(replica)
+        except RunEnded as end:
+            if end.detail["status"] == "stopped":
+                raise
+        except UserError as error:
+            self.errors[self.loop.running().name] = str(error)
+
+    async def _script(self, replica: Replica) -> None:
+        state = State(**json.loads(replica.start.read_text())) if replica.start else State()
+        steps, has_passed_boundary = self.scenario.steps, replica.start is not None
+
+        def save() -> Path:
+            (file := self.new_file()).write_text(json.dumps(asdict(state)))
+            return file
+
+        replica.report_length(steps, steps // STEPS_PER_EPOCH)
+        while True:
+            if not has_passed_boundary and await replica.boundary(checkpoint=state.step == steps):
+                await replica.saved(save())
+            has_passed_boundary = False
+            if state.step == steps:
+                break
+            for sizes in sizes_of(self.scenario.spec.seed, state.step):
+                await self._collective(replica, state, sizes)
+            replica.report_step(StepSummary(state.step, EXAMPLES, {"loss": 1.0}, 0.1))
+            state.step += 1
+            if state.step % STEPS_PER_EPOCH == 0:
+                replica.report_metrics({"val f1": 0.5})
+                replica.report_epoch(state.step // STEPS_PER_EPOCH, {"loss": 1.0})
+        if replica.is_main:
+            await self._compute()
+            self.ends += 1
+        await replica.end()
+        await replica.saved(save())
+
+    async def _compute(self, parts: float = 1) -> None:
+        await asyncio.sleep(self.loop.running().work * parts * self.loop.random.uniform(0.4, 0.5))
+
+    def label(self, state: State) -> str:
+        """Return the label of a step's collectives."""
+        return f"step {state.step}"
+
+    async def _collective(self, replica: Replica, state: State, sizes: tuple[int, ...]) -> None:
+        parts, rng, note = replica.microbatches, self.loop.random, repr(state).encode()
+        edges, own = Span(0, EXAMPLES).edges(parts), replica.share(parts)
+        collective = replica.begin(self.label(state), parts, sizes, note)
+        while not isinstance(total := await collective.next(), Total):
+            examples = Span(edges[total.start], edges[total.stop])
+            self.events["takeovers"] += total.start not in own
+            await self._compute(len(total) / 2)
+            collective.send(0, integers(state.weights, examples, sizes[0]))
+            collective.send(3, np.full(sizes[3], rng.random(), np.float32))
+            await self._compute(len(total) / 2)
+            collective.send(2, floats(total))
+            if total.stop == parts:
+                collective.send(4, np.ones(sizes[4], np.float32))
+            collective.finish(
+                [b"%d" % i * 9 for i in range(total.start, total.stop)], len(examples)
+            )
+        exact, unused, ordered, noise, rare = total.arrays
+        assert exact is not None and noise is not None  # noqa: PT018
+        checks = {
+            "state": set(total.workers.values()) == {note},
+            "gradient": np.array_equal(exact, integers(state.weights, Span(0, EXAMPLES), sizes[0])),
+            "unused array": unused is None or not unused.any(),
+            "order of additions": ordered is not None and (ordered == floats(Span(0, parts))).all(),
+            "rare array": rare is not None and (rare == 1).all(),
+            "bytes": [*total.parts] == [b"%d" % i * 9 for i in range(parts)],
+        }
+        if wrong := [name for name, is_right in checks.items() if not is_right]:
+            self.loop.violations.append(f"wrong {wrong[0]} in step {state.step}: {total.workers}")
+        state.weights = zlib.crc32(exact.tobytes(), state.weights)
+        state.noise = zlib.crc32(noise.tobytes(), state.noise)
+        if state.step == self._interrupts:
+            self._interrupts = None
+            self._interrupt([*total.workers])
+
+    def _interrupt(self, workers: list[str]) -> None:
+        """Kill a shard and another worker, and lose what the shard is sending to the others."""
+        cluster, rng, me = self.cluster, self.loop.random, self.loop.running().name
+        shards = [member.name for member in cluster.members if member.shard and member.name != me]
+        others = [name for name in workers if name != me]
+        if not shards or not others:
+            return
+        shard, context = rng.choice(shards), self.loop.default_process.context
+        for name in others:
+            cluster.fabric.cut(shard, name)
+        for name in dict.fromkeys((shard, rng.choice(others))):
+            crash = inject(cluster, Fault("crash", 0.0, rng.uniform(0.1, 2.0), name, name))
+            self.faults.append(self.loop.create_task(crash, context=context.copy()))
+
+
+async def run_script_scenario(
+    scenario: ScriptScenario,
+    loop: SimulatedLoop,
+    trace: Trace,
+    directory: Path,
+    events: Counter[str],
+    make_run: Callable[..., ScriptRun] = ScriptRun,
+) -> ScriptRun:
+    """Run a scenario's script while injecting its faults, and check the outcome."""
+    spec, fabric = scenario.spec, Fabric(loop, trace)
+    layout_of.cache_clear()  # it depends on `LIMITS`
+    cluster = Cluster(
+        fabric,
+        scenario.members,
+        timeout=spec.timeout,
+        recovery_timeout=spec.recovery_timeout,
+        work=scenario.work,
+        replicas=scenario.replicas,
+    )
+    run = make_run(scenario, cluster, directory, events)
+    cluster.script = run.work
+    for member, speed in zip(cluster.members, scenario.speeds, strict=False):
+        member.speed = speed
+    cluster.host.start()
+    peer = await cluster.host.running()
+    cluster.first_map = cluster.tree.get(f"{cluster.base}/map")[0]
+    late = {name: at for at, name in scenario.joins}
+    timers = [loop.call_later(late.get(one.name, 0.0), one.start) for one in cluster.members]
+    fabric.slow, fabric.lossy = scenario.slow, scenario.lossy
+    training = loop.create_task(run.drive(peer), context=cluster.host.process.context.copy())
+    run.faults += [asyncio.create_task(inject(cluster, fault)) for fault in scenario.faults]
+    await asyncio.wait({training}, timeout=RUN_TIMEOUT)
+    if not training.done():
+        raise InvariantViolation(f"the run did not finish within {RUN_TIMEOUT:g} s")
+    _check(run, training.result())
+    fabric.lossy = 0.0
+    for one in (*timers, *run.faults):
+        one.cancel()
+    await asyncio.gather(*run.faults, *run.commits, return_exceptions=True)
+    await asyncio.sleep(0.05)
+    for member in (*cluster.members, cluster.host):
+        if member.starts:
+            await member.leave()
+    layout_of.cache_clear()
+    return run
+
+
+def _check(run: ScriptRun, final: State) -> None:
+    scenario, state = run.scenario, run.state
+    steps, expected = scenario.steps, expected_weights(scenario.spec.seed, scenario.steps)
+    assert state is not None
+    if (final.step, final.weights) != (steps, expected):
+        raise InvariantViolation(f"the final state is {final}, but its weights must be {expected}")
+    if not run.ends:
+        raise InvariantViolation("no main worker has run the end of the script")
+    counted = state["steps"], state["examples"], state["epochs"], state["validation"]["last"]
+    last = {"epoch": steps // STEPS_PER_EPOCH, "steps": steps, "metrics": {"val_f1": 0.5}}
+    if counted != (steps, steps * EXAMPLES, steps // STEPS_PER_EPOCH, last):
+        raise InvariantViolation(f"the scheduler has counted {counted}")
+    disturbances = scenario.stops_after, scenario.interrupts
+    is_quiet = not (scenario.faults or scenario.lossy) and disturbances == (None, None)
+    if is_quiet and (state["attempt"] > 1 or state["evicted"].keys() - run.errors.keys()):
+        raise InvariantViolation(f"attempt {state['attempt']} has evicted {state['evicted']}")
