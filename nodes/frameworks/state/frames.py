@@ -16,6 +16,7 @@ import argparse
 import contextlib
 import ctypes
 import functools
+import inspect
 import os
 import sys
 import types
@@ -64,6 +65,15 @@ def _scopes() -> dict[str, tuple[Any, types.FrameType]]:
                 name += "'"
             scopes[name] = frame.f_locals, frame
     return scopes
+
+
+def _release(scopes: dict[str, tuple[Any, types.FrameType]]) -> None:
+    """Empty the frames' copies of their locals, which would keep old models and activations alive."""
+    for namespace, frame in scopes.values():
+        is_copy = type(namespace) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+        is_named = any(one is namespace for one in namespace.values())  # `options = locals()`
+        if is_copy and namespace is not frame.f_globals and not is_named:
+            namespace.clear()
 
 
 def write_back(frame: types.FrameType) -> None:
@@ -141,6 +151,7 @@ class FrameVariables:
         for namespace, frame in scopes.values():
             if namespace is not frame.f_globals:
                 write_back(frame)
+        _release(scopes)
 
     def _walk(
         self, registered: dict[Hashable, int], *, first: bool = False
@@ -165,12 +176,13 @@ class FrameVariables:
                 for name, member in list(members.items()):
                     yield from visit((*key, name), member)
 
-        for scope, (namespace, frame) in _scopes().items():
+        for scope, (namespace, frame) in (scopes := _scopes()).items():
             arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount]
             for name, value in list(namespace.items()):
                 passed = name in arguments and id(value) in unchanged and type(value) is not str
                 if not (passed or name.startswith("__")):
                     yield from visit((scope, name), value)
+        _release(scopes)
 
     def _fingerprint(
         self,
@@ -199,7 +211,7 @@ class FrameVariables:
             except OverflowError:
                 self._warn_once(key, value)
                 raise
-            kind, _, detail, _ = node if isinstance(node, list) else [None] * 4
+            kind, _, detail, _ = node if isinstance(node, list) else ("scalar", 0, "", [])
             is_data = kind == "object" and detail[0] == "object" and hasattr(value, "__iter__")
             if kind != "code" and not is_data:  # the loop itself positions the data
                 return xxhash.xxh3_64_intdigest(msgpack.packb(node))

@@ -246,10 +246,31 @@ class ScriptState:
 
         The keys are names such as "ResNet.layer1.weight". A tensor appears once, under its first name.
         """
-        return {name: self._checksum(value) for name, value in self.leaves().items()}
+        return {name: self._checksum(value) for name, value in self._leaves().items()}
 
-    def leaves(self) -> dict[str, Any]:
-        """Return the values that `checksums` hashes."""
+    def pack_values(self, names: Sequence[str]) -> tuple[bytes, list[Any]]:
+        """Return what `load_values` needs to adopt the values with these names in `checksums`."""
+        framework, leaves = self._framework, self._leaves()
+        tensors = [leaves[name] for name in names if framework.is_tensor(leaves[name])]
+        indices = {framework.address(tensor): index for index, tensor in enumerate(tensors)}
+        packer = Packer(
+            framework, lambda one, _: indices.get(framework.address(one)), identities=True
+        )
+        nodes = {label: packer.pack(root, label) for label, root in self._compared().items()}
+        return bytes(msgpack.packb(nodes)), tensors
+
+    def load_values(self, tree: bytes, read: Callable[[int], Bytes]) -> None:
+        """Adopt another worker's `pack_values`. ``read`` returns the bytes of one of its tensors."""
+        unpacker = Unpacker(
+            self._framework, lambda index, *_: None if index is None else read(index)
+        )
+        roots = self._compared()
+        for label, node in msgpack.unpackb(tree).items():
+            value = unpacker.unpack(node, roots.get(label), label)
+            if label.startswith("run.state."):
+                vars(self.variables)[label.removeprefix("run.state.")] = value
+
+    def _leaves(self) -> dict[str, Any]:
         framework, found = self._framework, {}
         seen: set[Hashable] = set()
         for label, root in self._compared().items():
@@ -261,7 +282,7 @@ class ScriptState:
         return found
 
     def _compared(self) -> dict[str, Any]:
-        """Return the latest objects and the variables by name. Optimizers follow their models."""
+        """Return the latest objects and the variables by name."""
         named = _numbered([(self._objects[key][0], one) for key, one in self._latest.items()])
         return named | {f"run.state.{name}": one for name, one in vars(self.variables).items()}
 

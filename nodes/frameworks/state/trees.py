@@ -165,7 +165,7 @@ class Packer:
             detail = [_name(cls), getattr(value, "maxlen", None)]
             return "sequence", detail, [(f".{i}", part) for i, part in enumerate(items)]
         if isinstance(value, dict | collections.UserDict):
-            factory = value.default_factory if cls is collections.defaultdict else None
+            factory = value.default_factory if type(value) is collections.defaultdict else None
             kind, entries = "mapping", dict(value)
         elif _is_record(cls):
             kind, factory, entries = "record", None, _attributes(value)
@@ -332,7 +332,9 @@ class Unpacker:
     def _unpack_record(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         cls = _class(detail[0], into, name, _is_record)
         old = _attributes(into) if type(into) is cls else {}
-        if type(into) is not cls or getattr(getattr(cls, "__dataclass_params__", 0), "frozen", 0):
+        if type(into) is not cls or getattr(
+            getattr(cls, "__dataclass_params__", 0), "frozen", False
+        ):
             into = cls.__new__(cls)
         for key, value in self._entries(detail[2], children, old, name).items():
             object.__setattr__(into, key, value)

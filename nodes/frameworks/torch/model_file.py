@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
 
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.row_sources import StoredRows
+from nodes.frameworks.torch.state import TORCH
 from paramserver.checkpoint import MappedRows, MappedTensors, row_tensors
 from paramserver.errors import BadCheckpoint
+
+
+def _read(file: Any, mapped: MappedTensors, name: str) -> torch.Tensor:
+    dtype, shape = mapped.tensors[name]
+    if dtype == "BF16":  # NumPy lacks this type
+        return torch.from_numpy(mapped.scan(name).copy()).view(torch.bfloat16).reshape(shape)
+    return torch.from_numpy(file.get_tensor(name))
 
 
 def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str]:
@@ -43,8 +52,12 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     sparse = {
         tensor for n, rows in tables.items() for tensor in row_tensors(n, len(rows), rows.dim)
     }
-    dense = [name for name in MappedTensors(path).tensors if name not in sparse]
-    expected = model.state_dict()
+    mapped, expected = MappedTensors(path, writable=True), model.state_dict()
+    stored = [name for name in mapped.tensors if name not in sparse]
+    # A file with several models has the name of each one's class before its tensors' names.
+    prefix = "" if expected.keys() & stored else f"{TORCH.label(model)}."
+    dense = {name.removeprefix(prefix): name for name in stored if name.startswith(prefix)}
+    dense = dense or {name: name for name in stored}
     if unknown := set(dense) - expected.keys():
         raise BadCheckpoint(f"{path} has the tensor {min(unknown)}, which the model lacks")
     for name, parameter in model.named_parameters():
@@ -55,7 +68,7 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     try:
         # With "pt", the library would map the whole file, which may be larger than the memory.
         with safe_open(path, "numpy") as file:
-            state = {name: torch.from_numpy(file.get_tensor(name)) for name in dense}
+            state = {name: _read(file, mapped, key) for name, key in dense.items()}
         missing = model.load_state_dict(state, strict=False).missing_keys
     except (OSError, RuntimeError, SafetensorError, TypeError) as error:
         raise BadCheckpoint(f"{path}: {' '.join(str(error).split())}") from None

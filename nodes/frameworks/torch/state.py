@@ -84,13 +84,13 @@ class _Torch(Framework):
         if not isinstance(tensor, torch.Tensor):
             return super().to_numpy(tensor)
         narrow = tensor.is_floating_point() and tensor.itemsize < 4
-        return (tensor.float() if narrow else tensor).numpy(force=True)
+        return np.asarray((tensor.float() if narrow else tensor).numpy(force=True))
 
     def to_bytes(self, tensor: Any) -> Bytes:
         if not isinstance(tensor, torch.Tensor):
             return super().to_bytes(tensor)
         dense = tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()
-        return dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy()
+        return np.asarray(dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy())
 
     def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
         if layout.device == "numpy":
