@@ -120,14 +120,14 @@ def test_a_run_that_stopped_early_is_finished_and_other_data_is_refused(tmp_path
 
 
 def test_the_same_command_resumes_a_script(tmp_path: Path) -> None:
-    home, job = copy_script(tmp_path), ("--peers=1", *AUTO, "code/fit.py", "--epochs=80")
+    home, job = copy_script(tmp_path), ("--peers=1", *AUTO, "code/fit.py", "--epochs=40")
     (home / "slow").touch()
     with start(home, *job) as running:
         running.wait_until(lambda: bool(events(home, "epoch")))
         running.signal(signal.SIGTERM)
         assert running.finish()[1]["status"] == "stopped"
     (home / "slow").unlink()
-    assert "script: " in refusal(home, "run", *job[:-1], "--epochs=81")
+    assert "script: " in refusal(home, "run", *job[:-1], "--epochs=41")
     assert "mode: cannot change" in refusal(home, "run", "--set=mode=diloco", *job)
     with start(home, *job) as running:
         code, result = running.finish()

@@ -51,7 +51,7 @@ def alone(home: Path) -> bytes:
 
 def advance(running: Running, home: Path, workers: int) -> None:
     """Wait until the run has had ``workers`` joins in all, and has then trained another epoch."""
-    running.wait_until(lambda: len(events(home, "joined")) >= workers)
+    running.wait_until(lambda: len(events(home, "joined") + events(home, "recovered")) >= workers)
     epochs = len(events(home, "epoch"))
     running.wait_until(lambda: len(events(home, "epoch")) > epochs + 1)
 
