@@ -118,6 +118,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
         lines: What the script has printed since the last report.
         status: The incomplete last lines, such as progress bars.
         end: How the script has ended, if it has.
+        last: True if the worker is about to exit.
     """
 
     run: Name
@@ -128,6 +129,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     lines: Annotated[list[Line], Field(max_length=MAX_LINES)] = []  # noqa: RUF012
     status: Text = ""
     end: ScriptEnd | None = None
+    last: bool = False
 
 
 @message(251)

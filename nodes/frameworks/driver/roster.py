@@ -112,7 +112,7 @@ class Roster:
                 if report.end.exit_code:
                     self._record_failure(worker, report.end, now)
         end = worker.dismissal or self._dismissal
-        worker.gone = worker.gone or end is not None
+        worker.gone = worker.gone or report.last or end is not None
         return ScriptDirective(worker.accepted_at is not None, end)
 
     def _find(self, report: ReportScript, now: float) -> ScriptWorker | None:

@@ -242,16 +242,14 @@ class WorkerPeer:
         while self._speaks and self.output and (await self._send(None)).end is None:
             pass
         if self._connected.done():  # before a restart, this learns whether the run is over
-            await self._send(self._end)
-        if self._replica is not None and self._end is not None and self._end.exit_code:
-            await self._replica.fail(self._end.error)
+            await self._send(self._end, last=self._ended)
 
     @property
     def _speaks(self) -> bool:
         """True if the driver may want this worker's output."""
         return self._replica is None or self._replica.is_main
 
-    async def _send(self, end: ScriptEnd | None) -> ScriptDirective:
+    async def _send(self, end: ScriptEnd | None, *, last: bool = False) -> ScriptDirective:
         """Send one report, and dismiss the worker if the reply says so."""
         output, speaks, body = self.output, self._speaks, b""
         if self._description is not None and not self._accepted.is_set():
@@ -264,6 +262,7 @@ class WorkerPeer:
             lines=output.take() if speaks else [],
             status=output.status if speaks else "",
             end=end,
+            last=last,
         )
         directive = await self._link.request(report, body)
         self._reports += 1

@@ -245,11 +245,6 @@ class Replica:
         self._leaving = True
         self._session.changes.notify()
 
-    async def fail(self, reason: str) -> None:
-        """Tell the scheduler that the script has failed in this worker, which ends the replica."""
-        self._session.fail(UserError(reason))
-        await self.ended()
-
     async def ended(self) -> ParamserverError:
         """Wait until the replica has ended, even if its script is busy, and return the reason."""
         try:

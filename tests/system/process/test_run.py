@@ -195,7 +195,7 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
         assert "parameters = 7" in refused.stderr
         running.wait_until(lambda: "parameters = 7" in running.stderr)
         with Running(*shlex.split(command), cwd=home) as joiner:
-            running.wait_until(lambda: len(events(home, "joined")) == 2)
+            advance(running, home, 2)
             os.kill(running.children()["worker-0"], signal.SIGTERM)
             running.wait_until(lambda: "worker-0" not in running.children())
             epochs = len(events(home, "epoch"))
@@ -236,7 +236,7 @@ def test_a_run_waits_for_a_slow_start_and_for_its_only_workers_replacement(home:
 def test_ctrl_c_ends_the_code_after_the_loop(home: Path) -> None:
     (home / "finish").touch()
     with start(home, *SMALL, "code/fit.py", "--epochs", "2") as running:
-        running.wait_until(lambda: bool(passed(home)))
+        running.wait_until(lambda: bool(passed(home)) and len(events(home, "epoch")) == 2)
         running.signal(signal.SIGINT)
         code, result = running.finish()
     assert (code, result["status"], result["steps"]) == (-signal.SIGINT, "stopped", 10)
