@@ -241,6 +241,9 @@ class WorkerPeer:
                         await self._wake.wait()
         while self._speaks and self.output and (await self._send(None)).end is None:
             pass
+        if self._replica is not None and self._end is not None:
+            # An exception right after a loop must not lose the checkpoint with which that loop ended.
+            await self._replica.finish_upload()
         if self._connected.done():  # before a restart, this learns whether the run is over
             await self._send(self._end, last=self._ended)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from paramserver.base import (
     PROBE_TIMEOUT,
     PauseAwareClock,
+    cancel_and_wait,
     describe_shortfall,
     echo,
     pluralize,
@@ -23,7 +24,6 @@ from paramserver.cluster.messages import Probe
 from paramserver.config import RunSpec
 from paramserver.errors import (
     BadVersion,
-    LockLost,
     ParamserverError,
     RequestFailed,
     ShardFull,
@@ -106,7 +106,7 @@ class Driver:
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
         self._saver: RunSaver | None = None
-        self._fenced: LockLost | None = None
+        self._commit: asyncio.Task[None] | None = None  # of the latest state of a script
         self._committing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
@@ -150,13 +150,12 @@ class Driver:
             LockLost: Another driver has taken over the run's checkpoints.
         """
         async with self._committing:
-            if not isinstance(self._saver, ScriptSaver):
-                raise TryAgain(f"attempt {self._spec.attempt} of run {self._spec.name} has ended")
-            try:
-                await self._saver.commit(file, step)
-            except LockLost as error:
-                self._fenced = error
-                raise
+            if isinstance(self._saver, ScriptSaver):
+                commit = self._commit = asyncio.create_task(self._saver.commit(file, step))
+                await asyncio.wait({commit})
+                if not commit.cancelled():
+                    return commit.result()
+        raise TryAgain(f"attempt {self._spec.attempt} of run {self._spec.name} has ended")
 
     @property
     def stopping(self) -> bool:
@@ -234,6 +233,8 @@ class Driver:
             raise root_cause(errors) from errors
         finally:
             self._saver = None
+            if self._commit is not None and not self._commit.done():
+                await cancel_and_wait(self._commit)
             if saver is not None:
                 saver.close()
             await self._withdraw()
@@ -366,8 +367,8 @@ class Driver:
 
     def _check_tenure(self) -> None:
         """Raise `LockLost` if another driver has taken the run over."""
-        if self._fenced is not None:
-            raise self._fenced
+        if self._commit is not None and self._commit.done():
+            self._commit.result()
         spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
         if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)

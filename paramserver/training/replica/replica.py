@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -244,6 +245,11 @@ class Replica:
         """Leave the run at the next boundary. The last replica saves a checkpoint first."""
         self._leaving = True
         self._session.changes.notify()
+
+    async def finish_upload(self) -> None:
+        """Wait until the state that was saved last is published, or the replica has ended."""
+        with contextlib.suppress(ParamserverError):
+            await self._session.until(lambda: self._publishing is None)
 
     async def ended(self) -> ParamserverError:
         """Wait until the replica has ended, even if its script is busy, and return the reason."""
