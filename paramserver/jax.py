@@ -4,6 +4,6 @@ This module needs the optional dependencies in ``paramserver[jax]``.
 """
 
 from nodes.frameworks.jax.run import JaxRun, prepare
-from nodes.frameworks.worker import host_first
+from nodes.frameworks.worker.setup import host_first
 
 __all__ = ["JaxRun", "host_first", "prepare"]

@@ -11,11 +11,6 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 - `output` records what the script prints.
 """
 
-from typing import TYPE_CHECKING
+from nodes.frameworks.worker.setup import current_group, host_first
 
-from paramserver.base.exports import lazy_exports
-
-if TYPE_CHECKING:
-    from nodes.frameworks.worker.setup import current_group, host_first
-else:
-    __getattr__ = lazy_exports(__name__)
+__all__ = ["current_group", "host_first"]
