@@ -13,7 +13,7 @@ import json
 import shutil
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -52,12 +52,13 @@ EXAMPLES, STEPS_PER_EPOCH = 12, 4
 RUN_TIMEOUT = 200.0
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
 LIMITS = (
-    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 8),
-    ("paramserver.training.replica.collective.MAX_POLLS", 3),
-    ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
+    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
     ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
+    ("paramserver.training.replica.collective.MAX_POLLS", 3),
+    ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
 )
+"""Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +67,8 @@ class ScriptScenario:
 
     Attributes:
         steps: The script's steps.
-        interrupts: The step in which a shard and a worker die, just when the first replica has its
-            total. The other replicas may then lack it, and the dead worker's parts.
+        interrupts: The step in which a shard dies when only some replicas have its totals.
+        kills_last_main: True if the main worker dies in the code that only it runs at the end.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -82,17 +83,18 @@ class ScriptScenario:
     joins: tuple[tuple[float, str], ...] = ()
     stops_after: int | None = None
     interrupts: int | None = None
+    kills_last_main: bool = False
     limits: tuple[tuple[str, int], ...] = LIMITS
 
     @classmethod
     def generate(cls, seed: int) -> ScriptScenario:
         """Generate the scenario of a seed."""
         rng = Random(seed)
-        members = [(True, rng.random() < 0.25) for _ in range(rng.choice((1, 2, 2, 3)))]
+        members = [(True, rng.random() < 0.3) for _ in range(rng.choice((1, 2, 2, 2)))]
         members += [(False, True)] * rng.choice((1, 2, 2, 3))
         names = [f"peer-{index}" for index in range(len(members))]
         workers = [name for name, (_, worker) in zip(names, members, strict=True) if worker]
-        steps, work = rng.choice((4, 8)), rng.choice((0.005, 0.05, 0.2))
+        steps, work = rng.choice((4, 4, 8)), rng.choice((0.005, 0.05, 0.2))
         timeout, duration = rng.choice((2.0, 4.0)), 0.3 + steps * (work + 0.03)
         late = [name for name in workers[1:] if name != names[0] and rng.random() < 0.25]
         faults: list[Fault] = []
@@ -117,6 +119,7 @@ class ScriptScenario:
             ),
             timeout=timeout,
         )
+        interrupts = rng.randrange(1, steps) if rng.random() < 0.25 else None
         return cls(
             tuple(members),
             spec,
@@ -129,7 +132,9 @@ class ScriptScenario:
             tuple(sorted(faults, key=lambda fault: fault.at)),
             tuple((rng.uniform(0.2, duration), name) for name in late),
             rng.randrange(steps) if rng.random() < 0.1 else None,
-            rng.randrange(steps) if rng.random() < 0.25 else None,
+            interrupts,
+            rng.random() < 0.05,
+            LIMITS if interrupts is None else LIMITS[:-2],
         )
 
     def __str__(self) -> str:
@@ -167,7 +172,7 @@ def sizes_of(seed: int, step: int) -> Iterator[tuple[int, int, int, int, int]]:
     """Yield the sizes of the integers, an unused array, floats, noise and a rare array."""
     rng = Random(seed * 1000 + step)
     for _ in range(rng.choice((1, 1, 2))):
-        yield rng.choice((1, 7, 60)), rng.choice((0, 30)), 5, rng.choice((1, 20)), 9
+        yield rng.choice((1, 7, 40)), rng.choice((0, 0, 30)), 5, rng.choice((1, 20)), 9
 
 
 def integers(weights: int, examples: Span, size: int) -> Floats:
@@ -241,6 +246,7 @@ class ScriptRun:
         state: The run's latest document.
         ends: How often the code has run that only the main worker runs at the script's end.
         errors: The `UserError` of each worker that has ended with one.
+        expelled: The workers that a test expects to be evicted.
     """
 
     def __init__(
@@ -254,7 +260,10 @@ class ScriptRun:
         self.commits: list[asyncio.Task[None]] = []
         self.faults: list[asyncio.Task[None]] = []
         self.errors: dict[str, str] = {}
+        self.expelled: set[str] = set()
         self.ends = self._files = 0
+        self._kills_main = scenario.kills_last_main
+        self._withheld: tuple[str, str] | None = None
         self._stops_after, self._interrupts = scenario.stops_after, scenario.interrupts
 
     def new_file(self) -> Path:
@@ -308,6 +317,8 @@ class ScriptRun:
             if end.detail["status"] == "stopped":
                 raise
         except UserError as error:
+            if self.loop.running().name not in self.expelled:
+                self.loop.violations.append(f"a script has failed: {error}")
             self.errors[self.loop.running().name] = str(error)
 
     async def _script(self, replica: Replica) -> None:
@@ -333,6 +344,9 @@ class ScriptRun:
                 replica.report_metrics({"val f1": 0.5})
                 replica.report_epoch(state.step // STEPS_PER_EPOCH, {"loss": 1.0})
         if replica.is_main:
+            if self._kills_main:
+                self._kills_main = False
+                self._crash(self.loop.running().name)
             await self._compute()
             self.ends += 1
         await replica.end()
@@ -341,14 +355,17 @@ class ScriptRun:
     async def _compute(self, parts: float = 1) -> None:
         await asyncio.sleep(self.loop.running().work * parts * self.loop.random.uniform(0.4, 0.5))
 
-    def label(self, state: State) -> str:
-        """Return the label of a step's collectives."""
+    async def before_collective(self, replica: Replica, state: State) -> str:
+        """Return the label of a step's collectives. Tests replace this method to disturb a script."""
         return f"step {state.step}"
 
     async def _collective(self, replica: Replica, state: State, sizes: tuple[int, ...]) -> None:
+        label = await self.before_collective(replica, state)
         parts, rng, note = replica.microbatches, self.loop.random, repr(state).encode()
         edges, own = Span(0, EXAMPLES).edges(parts), replica.share(parts)
-        collective = replica.begin(self.label(state), parts, sizes, note)
+        if state.step == self._interrupts and not replica.is_main:
+            self._withhold()
+        collective = replica.begin(label, parts, sizes, note)
         while not isinstance(total := await collective.next(), Total):
             examples = Span(edges[total.start], edges[total.stop])
             self.events["takeovers"] += total.start not in own
@@ -376,23 +393,31 @@ class ScriptRun:
             self.loop.violations.append(f"wrong {wrong[0]} in step {state.step}: {total.workers}")
         state.weights = zlib.crc32(exact.tobytes(), state.weights)
         state.noise = zlib.crc32(noise.tobytes(), state.noise)
-        if state.step == self._interrupts:
-            self._interrupts = None
-            self._interrupt([*total.workers])
+        if self._withheld is not None:
+            self._interrupt(*self._withheld, [*total.workers])
 
-    def _interrupt(self, workers: list[str]) -> None:
-        """Kill a shard and another worker, and lose what the shard is sending to the others."""
-        cluster, rng, me = self.cluster, self.loop.random, self.loop.running().name
-        shards = [member.name for member in cluster.members if member.shard and member.name != me]
-        others = [name for name in workers if name != me]
-        if not shards or not others:
-            return
-        shard, context = rng.choice(shards), self.loop.default_process.context
-        for name in others:
-            cluster.fabric.cut(shard, name)
-        for name in dict.fromkeys((shard, rng.choice(others))):
-            crash = inject(cluster, Fault("crash", 0.0, rng.uniform(0.1, 2.0), name, name))
-            self.faults.append(self.loop.create_task(crash, context=context.copy()))
+    def _withhold(self) -> None:
+        """Hold back for a second what a shard sends to this worker."""
+        cluster, me = self.cluster, self.loop.running().name
+        if shards := [one.name for one in cluster.members if one.shard and one.name != me]:
+            self._interrupts, self._withheld = None, (self.loop.random.choice(shards), me)
+            cluster.fabric.silent.add(self._withheld)
+            context = self.loop.default_process.context.copy()
+            self.loop.call_later(1.0, cluster.fabric.heal, self._withheld, context=context)
+
+    def _interrupt(self, shard: str, lacking: str, workers: list[str]) -> None:
+        """Kill a shard whose totals one worker lacks, and perhaps a third worker."""
+        cluster, me, self._withheld = self.cluster, self.loop.running().name, None
+        self.events["interrupted totals"] += me != lacking
+        cluster.fabric.cut(shard, lacking)
+        third = [name for name in workers if name not in (me, lacking)][:1]
+        for name in dict.fromkeys((shard, *third)):
+            self._crash(name)
+
+    def _crash(self, name: str) -> None:
+        fault = Fault("crash", 0.0, self.loop.random.uniform(0.1, 2.0), name, name)
+        context = self.loop.default_process.context.copy()
+        self.faults.append(self.loop.create_task(inject(self.cluster, fault), context=context))
 
 
 async def run_script_scenario(
@@ -401,7 +426,6 @@ async def run_script_scenario(
     trace: Trace,
     directory: Path,
     events: Counter[str],
-    make_run: Callable[..., ScriptRun] = ScriptRun,
 ) -> ScriptRun:
     """Run a scenario's script while injecting its faults, and check the outcome."""
     spec, fabric = scenario.spec, Fabric(loop, trace)
@@ -414,7 +438,7 @@ async def run_script_scenario(
         work=scenario.work,
         replicas=scenario.replicas,
     )
-    run = make_run(scenario, cluster, directory, events)
+    run = ScriptRun(scenario, cluster, directory, events)
     cluster.script = run.work
     for member, speed in zip(cluster.members, scenario.speeds, strict=False):
         member.speed = speed
@@ -454,7 +478,6 @@ def _check(run: ScriptRun, final: State) -> None:
     last = {"epoch": steps // STEPS_PER_EPOCH, "steps": steps, "metrics": {"val_f1": 0.5}}
     if counted != (steps, steps * EXAMPLES, steps // STEPS_PER_EPOCH, last):
         raise InvariantViolation(f"the scheduler has counted {counted}")
-    disturbances = scenario.stops_after, scenario.interrupts
-    is_quiet = not (scenario.faults or scenario.lossy) and disturbances == (None, None)
-    if is_quiet and (state["attempt"] > 1 or state["evicted"].keys() - run.errors.keys()):
+    is_quiet = not (run.faults or scenario.lossy) and scenario.stops_after is None
+    if is_quiet and (state["attempt"] > 1 or state["evicted"].keys() - run.expelled):
         raise InvariantViolation(f"attempt {state['attempt']} has evicted {state['evicted']}")

@@ -184,12 +184,12 @@ async def test_pinned_worker_computes_only_for_its_run(tmp_path: Path) -> None:
     runs = Runs(tmp_path)
     async with cluster(both=1, timeout=30.0) as running:
         host = running.host
-        role = worker_role(task="script", run="mine")
+        role = worker_role(task="other", run="mine")
         async with Peer(
             host.config, new_identity("own"), SECRET, role=role, join=host.address
         ).running():
             tasks = [
-                runs.submit(running, "mine", recipe_of(), task="script"),
+                runs.submit(running, "mine", recipe_of(), task="other"),
                 runs.submit(running, "other", recipe_of()),
             ]
             assert [(await task)[0].status for task in tasks] == ["done", "done"]

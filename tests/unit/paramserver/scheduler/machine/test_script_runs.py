@@ -14,7 +14,6 @@ from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
     BestModelSaved,
     Evaluate,
-    Leave,
     ResumeRun,
     SetBatchSize,
     SetLearningRate,
@@ -154,18 +153,14 @@ def test_metrics_are_divided_by_the_weight_and_show_the_workers_rate() -> None:
 @pytest.mark.parametrize("change", [SetLearningRate("run", 0.5), SetBatchSize("run", 8)])
 def test_operator_cannot_override_the_workers(change: SetLearningRate | SetBatchSize) -> None:
     with pytest.raises(Rejected, match="its script"):
-        apply_event(started(task="script"), change, 0.0)
+        apply_event(Run(spec(task="script"), 0.0), change, 0.0)
     run = started()
     step_with(run, [None] * 4, 0.1)
     with pytest.raises(Rejected, match="its workers' code"):
         apply_event(run, change, 0.0)
 
 
-def test_errors_of_a_script_name_no_recipe_keys() -> None:
-    run = started(task="script")
-    apply_event(run, report(A, non_finite_error="NaN"), 0.0)
-    assert "lower the optimizer's learning rate" in str(run.error)
-    run = started(task="script")
-    apply_event(run, Leave("run", *A), 0.0)
+def test_script_without_workers_names_the_command_that_starts_one() -> None:
+    run = Run(spec(task="script"), 0.0)
     tick(run, 1000.0)
     assert "`paramserver worker --join ADDRESS script.py`" in str(run.error)
