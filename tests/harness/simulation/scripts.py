@@ -178,7 +178,7 @@ def sizes_of(seed: int, step: int) -> Iterator[tuple[int, int, int, int, int]]:
 def integers(weights: int, examples: Span, size: int) -> Floats:
     """Return the exact gradient of some examples."""
     grid = np.arange(examples.start + 1, examples.stop + 1)[:, None] * np.arange(1, size + 1)
-    return ((grid + weights) % 251).sum(0).astype(np.float32)
+    return np.asarray(((grid + weights) % 251).sum(0), np.float32)
 
 
 def floats(parts: Span) -> Floats:
@@ -196,6 +196,10 @@ def expected_weights(seed: int, steps: int) -> int:
         for sizes in sizes_of(seed, step):
             weights = zlib.crc32(integers(weights, Span(0, EXAMPLES), sizes[0]).tobytes(), weights)
     return weights
+
+
+def _export(state: Path, model: Path) -> None:
+    shutil.copyfile(state, model)
 
 
 class Store:
@@ -288,7 +292,7 @@ class ScriptRun:
                 0.3,
                 keep_checkpoints=2,
                 log=RunLog(open_log(output)),
-                export_state=lambda state, model: shutil.copyfile(state, model) and None,
+                export_state=_export,
             )
             plan = replace(plan, resume=plan.latest_resume())
             spec = plan.spec(workers=1, min_workers=given.min_workers, min_shards=given.min_shards)
@@ -455,8 +459,10 @@ async def run_script_scenario(
         raise InvariantViolation(f"the run did not finish within {RUN_TIMEOUT:g} s")
     _check(run, training.result())
     fabric.lossy = 0.0
-    for one in (*timers, *run.faults):
-        one.cancel()
+    for timer in timers:
+        timer.cancel()
+    for fault in run.faults:
+        fault.cancel()
     await asyncio.gather(*run.faults, *run.commits, return_exceptions=True)
     await asyncio.sleep(0.05)
     for member in (*cluster.members, cluster.host):

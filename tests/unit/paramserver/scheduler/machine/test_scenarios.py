@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 18, "bdb00e90ec058d8f90b664699356b62241a627a2333fa961c2aed80ef040dfd7"
+STATES = 20, "ec643f06f13c1457c730e49c0983914bf712da2daa1064821542b796a95a1ff2"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
