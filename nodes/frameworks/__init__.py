@@ -1,17 +1,18 @@
-"""Trains a user's PyTorch or JAX script, by making its training loop a worker of a run.
+"""Trains a user's PyTorch or JAX script on several workers.
 
-Every worker process executes the whole script. The script's loop iterates over `run.batches()`, which
-yields the microbatches that the run assigns to that worker. This package does not schedule work, move
-weights or recover from failures: `paramserver.training` does that, as it does for the built-in models.
+Every worker executes the whole script, with its own optimizer, and the shards add the gradients. The
+protocol for that is in `paramserver.training.replica`.
 
-- `worker` executes the script and connects its loop to a peer. Start reading at `worker.loop`.
-- `torch` and `jax` adapt that loop to each framework. Only these two subpackages import a framework.
-- `driver` starts the workers, shows their output, and picks the worker that finishes the script.
-- `description` defines what a worker tells the driver about the script's model, optimizer and data.
-- `task` turns a description into a run specification, and reads and writes the model file.
+- `loop` has the loops over epochs, steps and microbatches that a script uses. Start reading there.
+- `torch` and `jax` adapt those loops to each framework. Only these two subpackages import a framework.
+- `data` draws and splits the batches, and `state` saves and restores what a script has changed.
+- `group` is the interface between a script's loop and the other workers.
+- `worker` executes the script in a worker's process, and connects it to a peer.
+- `driver` starts the workers, shows the main worker's output, and keeps the state files.
+- `description` defines what a worker tells the driver about the script.
+- `task` turns a description into a run specification.
 - `settings` has the settings of `paramserver run`.
 - `messages` has the requests that workers send to the driver.
-- `step_counts` keeps Adam's step count for parameters that some steps do not use.
 """
 
 from typing import TYPE_CHECKING

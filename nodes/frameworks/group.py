@@ -13,29 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from nodes.frameworks.description import Description
 from paramserver.base import Floats, Span
+from paramserver.training import StepSummary as StepSummary
+from paramserver.training import Total as Total
 
 SaveState = Callable[[Path], None]
 """Writes the script's state to the given file; see `nodes.frameworks.state`."""
-
-
-class Total(NamedTuple):
-    """The result of a collective, which is the same in every worker.
-
-    Attributes:
-        arrays: The sum of each array over all parts, float32 [size], added in the order of the
-            reduction tree. An entry may be None if no part had that array. The caller must not modify
-            the arrays, and may read them only until it begins the next collective.
-        parts: The bytes of each part, in order.
-        workers: The note of each worker that took part, by name, with the main worker first.
-    """
-
-    arrays: Sequence[Floats | None]
-    parts: Sequence[bytes]
-    workers: Mapping[str, bytes]
 
 
 class Collective(Protocol):
@@ -66,31 +52,13 @@ class Collective(Protocol):
         """
 
 
-class StepSummary(NamedTuple):
-    """What the run's progress output, status page and trackers learn about one step.
-
-    Attributes:
-        step: The number of steps before this one, over all loops of the script.
-        examples: The examples of the whole step.
-        metrics: The step's mean of each metric. One of them is "loss".
-        learning_rate: The rate of the first parameter group, if the framework exposes it.
-    """
-
-    step: int
-    examples: int
-    metrics: Mapping[str, float]
-    learning_rate: float | None = None
-
-
 class Group(Protocol):
     """The workers that execute one script.
 
     Attributes:
-        seed: The run's seed, from which each microbatch's seed is derived; 63 bits.
         settings: The run's `nodes.frameworks.settings.ScriptConfig`, or None without a run.
     """
 
-    seed: int
     settings: Any
 
     @property
@@ -112,6 +80,9 @@ class Group(Protocol):
             The caller must go to that boundary, and continue as if `boundary` had just returned there.
             Until then it must not call `boundary`, `begin` or the methods that report.
         """
+
+    def arrive(self) -> None:
+        """Report that this worker has reached the boundary of the file that `join` returned."""
 
     def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
         """Mark a place at which the script's state is complete, such as the start of a step.
@@ -149,3 +120,40 @@ class Group(Protocol):
 
     def at_exit(self, save: SaveState) -> None:
         """Register the function that saves the final state once the script has ended successfully."""
+
+
+class LocalGroup:
+    """The `Group` of a script that has no other workers. Nothing is saved or reported."""
+
+    is_main, microbatches = True, 1
+    settings: Any = None
+
+    def share(self, parts: int) -> Sequence[int]:
+        """Return all parts."""
+        return range(parts)
+
+    def begin(self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"") -> Collective:
+        """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
+        return _LocalCollective(parts, len(sizes), note)
+
+    def _ignore(self, *arguments: Any, **options: Any) -> None:
+        pass
+
+    join = arrive = boundary = at_exit = _ignore
+    report_step = report_epoch = report_metrics = report_length = _ignore
+
+
+class _LocalCollective:
+    def __init__(self, parts: int, arrays: int, note: bytes) -> None:
+        self._next: Span | Total = Span(0, parts)
+        self._arrays: list[Floats | None] = [None] * arrays
+        self._note = note
+
+    def next(self) -> Span | Total:
+        return self._next
+
+    def send(self, index: int, array: Floats | None) -> None:
+        self._arrays[index] = array
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        self._next = Total(self._arrays, parts, {"this process": self._note})

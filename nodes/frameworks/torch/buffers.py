@@ -1,14 +1,15 @@
-"""Keeps a model's buffers, such as BatchNorm's running statistics, in the table.
+"""Combines the changes that a step's microbatches make to a model's buffers.
 
-Every microbatch starts from the buffers as they were at the start of the step. It then pushes its
-change to each buffer, multiplied by a factor that depends on the kind of buffer:
+Every microbatch starts from the buffers as they were at the start of the step, and all workers then
+learn what each microbatch made of them:
 
-- Running statistics end up as if one process had run the microbatches in order. An exponential average
-  is linear, so microbatch ``i`` of ``k`` has the factor ``(1 - momentum) ** (k - 1 - i)``.
-- An integer counter has the factor 1, so the changes of all microbatches add up.
-- Any other buffer gets the mean of the changes, weighted by the microbatches' numbers of examples.
+- The running statistics of normalization layers end up as if one process had run the microbatches in
+  order. An exponential average is linear, so that result follows from the separate ones.
+- The changes of an integer scalar, which is a counter, add up.
+- Any other buffer must get the same value from every microbatch, as that of spectral normalization
+  does. Otherwise no combination would be right, and the script is refused.
 
-In DiLoCo, a worker's buffers carry over from one microbatch to the next, and each round averages them.
+Buffers that are not persistent, such as caches, are left to each worker.
 """
 
 from __future__ import annotations
@@ -16,120 +17,142 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 
-from nodes.frameworks.description import Slot
-from paramserver.base import Floats
-from paramserver.training import MicrobatchInfo
+from paramserver.errors import UserError
 
-RUNNING_STATISTICS = ("running_mean", "running_var")
-
-
-class BufferRef(NamedTuple):
-    """A reference to a buffer by its module and attribute name.
-
-    The tensor itself is not stored, because a module may replace it with a new tensor.
-    """
-
-    module: Any
-    name: str
-
-
-class Buffers:
-    """A model's buffers and counters, in table order.
-
-    Args:
-        refs: The buffers.
-        slots: Their places in the table, which are contiguous.
-    """
-
-    def __init__(self, refs: Sequence[BufferRef], slots: Sequence[Slot]) -> None:
-        self._refs = refs
-        self._elements = slice(slots[0].start, slots[-1].stop) if slots else slice(0, 0)
-        offset, self._sizes = self._elements.start, [slot.tensor.size for slot in slots]
-        self._values = np.zeros(sum(self._sizes), np.float32)
-        self._before = self._values.copy()
-        self._saved: list[Any] = []
-        self._views = [
-            torch.from_numpy(self._values[slot.start - offset : slot.stop - offset]).view(
-                slot.tensor.shape
-            )
-            for slot in slots
-        ]
-        self._is_counter = [slot.tensor.role == "counter" for slot in slots]
-        self._counters = np.flatnonzero(np.repeat(self._is_counter, self._sizes))
-        self._exact = all(s.tensor.dtype == "float32" or s.tensor.role == "counter" for s in slots)
-        starts = {ref: slot.start - offset for ref, slot in zip(refs, slots, strict=True)}
-        # For each running statistic, the element that counts its module's calls, or -1.
-        self._calls = [
-            starts.get(BufferRef(ref.module, "num_batches_tracked"), -1)
-            if ref.name in RUNNING_STATISTICS and is_normalization(ref.module)
-            else None
-            for ref in refs
-        ]
-
-    def _tensors(self) -> list[Any]:
-        return [ref.module._buffers[ref.name].detach() for ref in self._refs]
-
-    def _gather(self) -> Floats:
-        if self._refs:
-            torch._foreach_copy_(self._views, self._tensors())
-        return self._values
-
-    def read(self, table: Floats) -> None:
-        """Copy the model's buffers into ``table``, which is float32 [table size]."""
-        table[self._elements] = self._gather()
-
-    def load(self, table: Floats) -> None:
-        """Overwrite the model's buffers with their values in ``table``."""
-        if self._refs:
-            self._values[:] = table[self._elements]
-            self._values[self._counters] = np.rint(self._values[self._counters])
-            torch._foreach_copy_(self._tensors(), self._views)
-            # The rounding to a narrower type must not count as a change.
-            self._before[:] = self._values if self._exact else self._gather()
-
-    def overlaps(self, span: slice) -> bool:
-        """Return True if the table elements ``span`` include any buffer."""
-        return bool(self._elements.start < span.stop and span.start < self._elements.stop)
-
-    def save(self) -> None:
-        """Save a copy of the buffers on their device, for `restore`."""
-        self._saved = [tensor.clone() for tensor in self._tensors()]
-
-    def restore(self) -> None:
-        """Undo the changes since `save`."""
-        if self._refs:
-            torch._foreach_copy_(self._tensors(), self._saved)
-
-    def write_changes(self, out: Floats, examples: int, info: MicrobatchInfo) -> None:
-        """Write a microbatch's contribution to the buffers into the push ``out``, float32 [table size].
-
-        The contribution is the change since `load`, times the factor that the module docstring
-        describes. It is negated and multiplied by the step's number of examples, because the shards
-        divide the sum of the pushes by that number and subtract the result.
-        """
-        if not self._refs or not examples:
-            out[self._elements] = 0
-            return
-        decrease = self._before - self._gather()
-        count = min(info.microbatches, info.examples)  # further microbatches are empty
-        later = count - 1 - count * info.microbatch // info.microbatches
-        shares = []
-        for ref, calls, is_counter in zip(self._refs, self._calls, self._is_counter, strict=True):
-            if calls is None:
-                shares.append(1.0 if is_counter else examples / info.examples)
-                continue
-            repeats = max(-float(decrease[calls]), 1.0) if calls >= 0 else 1.0
-            if (momentum := ref.module.momentum) is not None:
-                shares.append((1 - momentum) ** (repeats * later))
-            else:  # a cumulative average
-                seen = float(self._before[calls]) if calls >= 0 else 0.0
-                shares.append((seen + repeats) / (seen + repeats * count))
-        out[self._elements] = decrease * np.repeat(shares, self._sizes) * info.examples
+MAX_CHANGING_ELEMENTS = 1 << 22
+"""A larger buffer is not copied, so it must not change in the loop over microbatches."""
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
 def is_normalization(module: Any) -> bool:
     """Return True for PyTorch's batch and instance normalization layers."""
     return isinstance(module, torch.nn.modules.batchnorm._NormBase)
+
+
+class _Known(NamedTuple):
+    """A buffer's tensor at the start of the step, its version counter, and a copy of its values."""
+
+    tensor: Any
+    version: int
+    values: Any
+
+
+class Buffers:
+    """The persistent buffers of some modules, which are given by name."""
+
+    def __init__(self, modules: dict[str, Any]) -> None:
+        self._norms = [m for m in modules.values() if is_normalization(m) and m.track_running_stats]
+        self._others = {
+            f"{prefix}.{name}": (module, name)
+            for prefix, module in modules.items()
+            for name in module._buffers.keys()  # noqa: SIM118 (TorchScript's is not a dict)
+            if name not in getattr(module, "_non_persistent_buffers_set", ())
+            and not (is_normalization(module) and name in STATISTICS)
+        }
+        self._known: dict[str, _Known] = {}
+        self._training: list[Any] = []
+        self._before: list[Any] = []
+
+    def _statistics(self, kind: str) -> list[Any]:
+        return [module._buffers[kind] for module in self._training]
+
+    def _gather(self) -> list[Any]:
+        """Return all running means, variances and counts, as three vectors."""
+        kinds = STATISTICS if self._training else ()
+        return [torch.cat([t.reshape(-1) for t in self._statistics(kind)]) for kind in kinds]
+
+    def _scatter(self, vectors: Sequence[Any]) -> None:
+        for kind, vector in zip(STATISTICS, vectors, strict=False):
+            tensors = [tensor.data.view(-1) for tensor in self._statistics(kind)]
+            torch._foreach_copy_(tensors, vector.split([len(tensor) for tensor in tensors]))
+
+    def begin(self) -> None:
+        """Remember the buffers' values at the start of a loop over microbatches."""
+        lazy = torch.nn.parameter.is_lazy
+        self._training = [module for module in self._norms if not lazy(module.running_mean)]
+        self._before = self._gather()
+        for key, (module, name) in self._others.items():
+            if self._has_changed(key):
+                tensor = module._buffers[name]
+                fits = tensor is not None and tensor.numel() <= MAX_CHANGING_ELEMENTS
+                version = tensor._version if tensor is not None else 0
+                self._known[key] = _Known(
+                    tensor, version, tensor.detach().clone() if fits else None
+                )
+
+    def _has_changed(self, key: str) -> bool:
+        module, name = self._others[key]
+        tensor, known = module._buffers[name], self._known.get(key)
+        if known is None or tensor is not known.tensor:
+            return True
+        return tensor is not None and tensor._version != known.version
+
+    def take_changes(self) -> Any:
+        """Return what a microbatch has made of the buffers, as a tree, and undo its changes."""
+        statistics, changed = self._gather(), {}
+        self._scatter(self._before)
+        for key in filter(self._has_changed, self._others):
+            (module, name), (tensor, _, values) = self._others[key], self._known[key]
+            if values is None and tensor is not None:
+                raise UserError(
+                    f"the microbatches change the buffer {key}, which is too large for that"
+                )
+            changed[key] = module._buffers[name].detach().clone()
+            if tensor is not None:
+                tensor.detach().resize_as_(values).copy_(values)
+                self._known[key] = _Known(tensor, tensor._version, values)
+            module._buffers[name] = tensor
+        return statistics, changed
+
+    def apply(self, trees: Sequence[Any]) -> None:
+        """Update the buffers from the results of `take_changes` for all microbatches, in order."""
+        if self._before:
+            self._scatter(self._combined([statistics for statistics, _ in trees]))
+        for key in dict.fromkeys(key for _, changed in trees for key in changed):
+            (module, name), old = self._others[key], self._known[key].values
+            values = [changed.get(key, old) for _, changed in trees]
+            if old is not None and not old.dim() and old.dtype in (torch.int32, torch.int64):
+                values = [old + sum(value.to(old.device) - old for value in values)]
+            if any(value is None or not torch.equal(value, values[0]) for value in values[1:]):
+                raise UserError(
+                    f"the microbatches give the buffer {key} different values, as the observers of "
+                    "quantization-aware training and queues of examples do, and no combination of "
+                    "them is right: update it after the loop over the batch, or pass microbatches=1"
+                )
+            if old is not None and old.shape == values[0].shape:
+                module._buffers[name].detach().copy_(values[0])
+            else:
+                module._buffers[name] = values[0]
+
+    def _combined(self, results: Sequence[Sequence[Any]]) -> list[Any]:
+        """Return the statistics of one process that has run the microbatches in order.
+
+        A microbatch that called a layer ``k`` times has turned its statistic ``r`` into
+        ``(1 - momentum) ** k * r + s``. Starting from ``r + d`` adds ``(1 - momentum) ** k * d``.
+        Without a momentum, the statistic is a mean over all calls, which gives other factors.
+        """
+        *before, counts = (vector.cpu() for vector in self._before)
+        sizes = torch.tensor([len(tensor) for tensor in self._statistics("running_mean")])
+        momenta = torch.tensor(
+            [torch.nan if m.momentum is None else m.momentum for m in self._training]
+        )
+        uncounted = [
+            not isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in self._training
+        ]
+        current, seen = before, counts
+        for *after, new_counts in ([vector.cpu() for vector in result] for result in results):
+            calls = new_counts - counts
+            decay = (1 - momenta) ** (
+                calls + torch.tensor(uncounted)
+            )  # InstanceNorm does not count
+            total = (seen + calls).clamp(min=1)
+            kept = torch.where(momenta.isnan(), seen / total, decay).repeat_interleave(sizes)
+            added = torch.where(momenta.isnan(), new_counts / total, 1).repeat_interleave(sizes)
+            current = [
+                start + kept * (now - start) + added * (new - start)
+                for start, now, new in zip(before, current, after, strict=True)
+            ]
+            seen = seen + calls
+        return [*current, seen]

@@ -1,0 +1,17 @@
+"""The loops of a training script, in the form that does not depend on a framework.
+
+Every worker executes the whole script, with its own model and optimizer. Only the loop over a step's
+microbatches differs between the workers. When that loop ends, each of them has the whole step's
+gradient and metrics, so the rest of the script runs as it would in one process.
+
+- `run` has `Run`, the base class of the objects that ``prepare`` returns. Start reading there.
+- `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
+- `script` tracks where the script is in its loops, and leads a joining worker to the others.
+- `drift` checks that the workers still have the same state.
+"""
+
+from nodes.frameworks.loop.batch import Batch
+from nodes.frameworks.loop.run import Run
+from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
+
+__all__ = ["Batch", "Gradients", "Microbatch", "Run", "SubtreeSum"]

@@ -1,0 +1,241 @@
+"""The loop over a step's microbatches, which is the only code that differs between the workers.
+
+The loop yields the microbatches that this worker must compute, and then waits for the step's total. If
+another worker fails meanwhile, it yields that worker's microbatches too. A microbatch's examples and
+random numbers depend only on its place in the step, and its body leaves no trace in the model, so the
+total does not depend on who computed what.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+from collections.abc import Generator, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from nodes.frameworks.data import Examples, Part
+from nodes.frameworks.group import Collective, LocalGroup, Total
+from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
+from nodes.frameworks.state import decode, encode
+from paramserver.base import Span
+from paramserver.errors import NotReady, UserError
+from paramserver_kernels.engine.magnitude import is_finite
+
+if TYPE_CHECKING:
+    from nodes.frameworks.loop.run import Run
+
+log = logging.getLogger(__name__)
+
+MAX_TRIES = 4
+"""How often a step is computed if its gradient is not finite, although each worker's own is."""
+SUM_TOLERANCE = 0.1
+"""A loss counts as a sum if it is within this fraction of the sum of its halves' losses."""
+
+
+class _Record(NamedTuple):
+    """What all workers learn about a `Microbatch`. Its ``tree`` is from `Gradients.stop`."""
+
+    weight: float
+    means: float
+    sums: float
+    metrics: dict[str, float]
+    calls: int
+    is_invalid: bool
+    tree: Any
+
+
+class Batch:
+    """The examples of one step. Iterate over it to compute this worker's microbatches.
+
+    A worker may get any number of microbatches, also none. Once the loop has ended, every worker has
+    the gradient, `loss` and `metrics` of the whole step. A script with several losses, such as a GAN,
+    may iterate once for each.
+
+    Attributes:
+        size: The number of examples in the whole step.
+    """
+
+    def __init__(self, run: Run, examples: Examples, *, compares_content: bool) -> None:
+        self.size = examples.count
+        self._run, self._script, self._examples = run, run._script, examples
+        self._compares_content = compares_content
+        self._loaded: dict[Part, Any] = {}
+        self._step = run.step
+        self._metrics: dict[str, float] | None = None
+
+    @property
+    def loss(self) -> Any:
+        """The whole step's loss in the latest loop over this batch, as a scalar of the framework."""
+        return self._run._scalar(self.metrics["loss"])
+
+    @property
+    def metrics(self) -> Mapping[str, float]:
+        """The whole step's means of "loss" and of what ``run.log`` got in the latest loop."""
+        if self._metrics is None:
+            raise UserError("a batch has its loss and metrics only after the loop over it")
+        return self._metrics
+
+    def __iter__(self) -> Iterator[Any]:
+        frame = sys._getframe(1)
+        return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
+
+    def microbatches(self, place: str) -> Iterator[Any]:
+        """Yield this worker's microbatches. ``place`` names the loop, such as "train.py:31"."""
+        run, self._metrics = self._run, None
+        run._begin_microbatches(self)
+        # What earlier steps have shown about this loop. All workers know the same.
+        known = run._phase["places"].setdefault(place, {"calls": 0, "unit": 1.0, "probed": False})
+        parts, gradients = run._parts(self.size), run._gradients()
+        try:
+            total, records = yield from self._reduce(place, known, parts, gradients)
+            counted = [record for record in records if record.calls] or records
+            weight, unit = sum(record.weight for record in counted), self.size * known["unit"]
+            scale = unit / weight if weight and not any(record.sums for record in records) else 1.0
+            gradients.apply(total.arrays, scale, [record.tree for record in records])
+        finally:
+            gradients.close()
+        self._metrics = weighted_means(({**r.metrics, "loss": r.means}, r.weight) for r in counted)
+        self._metrics["loss"] = self._metrics.get("loss", 0.0) + sum(r.sums for r in records)
+        if weight:  # a power of two, so that scaling by it is exact
+            known["unit"] = 2.0 ** max(round(math.log2(weight / self.size)), 0)
+        if known["calls"] >= 0:
+            known["calls"] = max(known["calls"], *(record.calls for record in records))
+        known["probed"] |= not self._script.is_local
+        run._end_microbatches(self, total)
+
+    def _reduce(
+        self, place: str, known: dict[str, Any], parts: int, gradients: Gradients
+    ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
+        """Compute the step together with the other workers, until its total is valid."""
+        script, run = self._script, self._run
+        label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
+        for _ in range(MAX_TRIES):
+            note = run._note(self._examples if self._compares_content else None)
+            collective = script.group.begin(label, parts, gradients.sizes, note)
+            total = yield from self._compute(collective, known, parts, gradients)
+            records = [
+                _Record(*one) for part in total.parts for one in decode(part, script.framework)
+            ]
+            if any(record.is_invalid for record in records):
+                known["calls"] = -1  # this loop's gradients are never again sent early
+            elif script.is_local or gradients.expects_overflow or _is_finite(total):
+                return total, records
+            elif (alone := (yield from self._diagnose(label, known, parts, gradients))) is not None:
+                return alone, records
+        raise NotReady(f"the gradient of step {self._step} is not finite in {MAX_TRIES} tries")
+
+    def _diagnose(
+        self, label: str, known: dict[str, Any], parts: int, gradients: Gradients
+    ) -> Generator[Any, None, Total | None]:
+        """Find out whether the script or a device has made a gradient NaN or infinite.
+
+        Each worker computes the whole step alone. If all get NaN or infinity, so would one process, and
+        that total is returned. Otherwise the workers that do get it leave the run.
+        """
+        collective = LocalGroup().begin(label, parts, gradients.sizes)
+        total = yield from self._compute(collective, known | {"calls": -1}, parts, gradients)
+        is_finite_here = _is_finite(total)
+        healthy = self._script.exchange(f"the check of {label}", is_finite_here)
+        if not is_finite_here and any(healthy.values()):
+            raise NotReady(
+                f"quarantined: this worker's gradient of step {self._step} is not finite, but that "
+                f"of {max(healthy, key=healthy.__getitem__)} is: check this worker's hardware"
+            )
+        return None if is_finite_here else total
+
+    def _compute(
+        self, collective: Collective, known: dict[str, Any], parts: int, gradients: Gradients
+    ) -> Generator[Any, None, Total]:
+        """Compute the parts of a collective that are assigned to this worker, and return the total."""
+        run, framework = self._run, self._script.framework
+        while not isinstance(work := _next(collective), Total):
+            pieces = [
+                run._pieces(self._step, self.size, parts, i) for i in range(work.start, work.stop)
+            ]
+            send = partial(gradients.send, collective)
+            sums, notes = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send), []
+            for own in pieces:
+                records = []
+                for part in own:
+                    done = self._microbatch(part, self.size * known["unit"], max(known["calls"], 0))
+                    tree = yield from self._yield(self.load(part), done, sums, gradients)
+                    records.append(_record(done, tree))
+                notes.append(encode(records, framework))
+            if not (done.is_known or known["probed"] or (self._script.is_local and parts == 1)):
+                known["probed"] = True
+                yield from self._refuse_sum(done.examples, gradients)
+            collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
+        return work
+
+    def _microbatch(self, part: Part, unit: float, calls: int) -> Microbatch:
+        seed = self._run._seed(part.seed, self._run._passes)
+        return Microbatch(part.stop - part.start, seed, unit, calls)
+
+    def load(self, part: Part) -> Any:
+        """Return some of the step's examples, collated. They are kept until the step ends."""
+        if part not in self._loaded:
+            self._loaded[part] = self._examples.load(part)
+        return self._loaded[part]
+
+    def _yield(
+        self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients
+    ) -> Generator[Any, None, Any]:
+        """Execute the body of the script's loop once, and return the result of `Gradients.stop`."""
+        gradients.start(microbatch, sums)
+        self._run._microbatch = microbatch
+        try:
+            with self._script.generators.seeded(microbatch.seed):
+                yield loaded
+        finally:
+            self._run._microbatch = None
+        return gradients.stop(microbatch, sums)
+
+    def _refuse_sum(self, examples: int, gradients: Gradients) -> Generator[Any, None, None]:
+        """Raise `UserError` if the loss of some examples is the sum of the losses of their halves.
+
+        Such a loss would be averaged over the microbatches, and so be too small by their number. Random
+        numbers could make a mean look like a sum once, so a second seed must confirm the result.
+        """
+        least = 2 * self._run._min_examples
+        if (examples := max(examples, least)) > self.size:
+            return
+        for seed in range(2):
+            losses = []
+            for span in (whole := Span(0, examples), *whole.split(2)):
+                probe = Microbatch(len(span), seed, is_probe=True)
+                loaded = self._examples.load(Part(span.start, span.stop, seed))
+                unused = SubtreeSum(2, len(gradients.sizes), lambda *_: None)
+                yield from self._yield(loaded, probe, unused, gradients)
+                losses.append(float(probe.means))
+            loss, *halves = losses
+            if not abs(loss - sum(halves)) < SUM_TOLERANCE * abs(loss) < min(map(abs, halves)):
+                return
+        raise UserError(
+            f"the loss is a sum over the examples ({loss:.4g}, and {halves[0]:.4g} and {halves[1]:.4g} "
+            'for their halves), but it was passed as a mean: pass reduction="sum" with it'
+        )
+
+
+def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
+    metrics = {name: float(value) for name, value in done.metrics.items()}
+    weight = done.weight if done.weight is not None else done.examples
+    # If this worker has taken over from one that died, that one may have sent an array too early.
+    is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
+    return weight, float(done.means), float(done.sums), metrics, done.calls, is_invalid, tree
+
+
+def _next(collective: Collective) -> Span | Total:
+    try:
+        return collective.next()
+    except UserError as error:
+        raise UserError(
+            f"{error}. All workers must load the same data and take the same branches: use the global "
+            "random generators, and read only batch.loss and batch.metrics after the microbatches"
+        ) from None
+
+
+def _is_finite(total: Total) -> bool:
+    return all(array is None or is_finite(array) for array in total.arrays)

@@ -1,0 +1,418 @@
+"""`Run`, through which a script iterates over its epochs and steps, and shares its validation."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import sys
+import time
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any, Generic, TypeVar
+
+import xxhash
+
+from nodes.frameworks.data import Examples, Part, Predict, Probe, Source, open_source, split_batch
+from nodes.frameworks.description import Description
+from nodes.frameworks.group import StepSummary, Total
+from nodes.frameworks.loop.batch import Batch
+from nodes.frameworks.loop.drift import is_due
+from nodes.frameworks.loop.script import END, Loop, script_of
+from nodes.frameworks.loop.sums import Gradients, Microbatch, add_metrics, means_of
+from nodes.frameworks.state import Framework, advance_counters, decode, encode, isolate_branch
+from paramserver.base import Span
+from paramserver.errors import UserError
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+COMPARE_DATA_EVERY = 200
+"""The workers compare the content of a loop's first batch, and then that of one batch in this many."""
+EVALUATED_PER_MICROBATCH = 8
+"""A collective of `Run.evaluate` has this many batches for each microbatch of a step."""
+CHECKPOINT_AFTER = 30.0
+"""Outside `Run.epochs`, a loop over steps ends with a checkpoint if it has lasted this many seconds."""
+
+
+class Iterations(Generic[T]):
+    """A loop of the run. It has a length if its data has one, which progress bars use."""
+
+    def __init__(self, start: Callable[[Callable[[], Any]], Iterator[T]], data: object) -> None:
+        self._start, self._data = start, data
+
+    def __iter__(self) -> Iterator[T]:
+        # The reference is weak, so that `break` closes the iterator at once.
+        iterator = self._start(lambda: reference())
+        reference = weakref.ref(iterator)
+        return iterator
+
+    def __len__(self) -> int:
+        return len(self._data)  # type: ignore[arg-type]  # a TypeError is the usual answer
+
+
+class IsMain:
+    """Is true in the main worker. It is not a `bool`, so a copy in a variable stays up to date."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    def __bool__(self) -> bool:
+        script = self._run._script
+        if script.is_main and self._run._microbatch is None:
+            isolate_branch(sys._getframe(1), script.generators)
+        return script.is_main
+
+    def __eq__(self, other: object) -> bool:
+        return self._run._script.is_main == other
+
+    def __hash__(self) -> int:
+        return hash(self._run._script.is_main)
+
+    def __repr__(self) -> str:
+        return repr(self._run._script.is_main)
+
+
+class Run(ABC):
+    """The object through which a script takes part in its run. A framework's ``prepare`` creates it.
+
+    Args:
+        framework: Converts the framework's values.
+        objects: What a joining worker and a checkpoint need, such as the model and the optimizer.
+        description: What the driver must know about the script.
+        seed: Seeds the microbatches' random numbers.
+        max_microbatch_size: The most examples that this worker computes at a time, if limited.
+
+    Attributes:
+        state: The place for the script's own variables, as attributes or items. They reach joining
+            workers and checkpoints. Set their initial values before the loop.
+        is_main: True in exactly one worker, which should print, save and report. Another worker takes
+            that role if the main worker fails.
+        epoch: The current value of the innermost loop over `epochs`.
+    """
+
+    def __init__(
+        self,
+        framework: Framework,
+        objects: Sequence[object],
+        description: Description,
+        *,
+        seed: int,
+        max_microbatch_size: int | None = None,
+    ) -> None:
+        if max_microbatch_size is not None and max_microbatch_size < 1:
+            raise UserError(f"max_microbatch_size must be at least 1, not {max_microbatch_size}")
+        self._script = script = script_of(framework)
+        self._description, self._max_examples = description, max_microbatch_size
+        self._min_examples = 1 + description.uses_batch_statistics
+        self._microbatch: Microbatch | None = None
+        self._open_batch: Batch | None = None
+        self._summary: StepSummary | None = None
+        self._in_step, self._passes, self._warned = False, 0, False
+        self.state, self.is_main, self.epoch = script.state.variables, IsMain(self), 0
+        script.check_state = weakref.WeakMethod(self._check_finite)
+        self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
+        self._epochs_left = 1
+
+    @property
+    def step(self) -> int:
+        """The index of the current step, counted from 0 since ``prepare``."""
+        return int(self._phase["step"])
+
+    # The script's loops
+
+    def epochs(self, epochs: int | Sequence[int]) -> Iterations[int]:
+        """Iterate over ``range(epochs)`` or a given range. A joining worker skips finished epochs."""
+        values = range(epochs) if isinstance(epochs, int) else epochs
+        return Iterations(lambda iterator: self._epochs(values, iterator), values)
+
+    def steps(self, data: int | Iterable[Any]) -> Iterations[Any]:
+        """Iterate over the steps of one pass over ``data``. A joining worker skips the finished steps.
+
+        Args:
+            data: A data loader or any other iterable, whose batches are those of whole steps. For a
+                number or a range, the loop yields integers, and `split` takes each step's batch.
+
+        Returns:
+            An iterable with a `Batch` for each batch of ``data``.
+        """
+        data = range(data) if isinstance(data, int) else data
+        return Iterations(lambda iterator: self._steps(data, iterator), data)
+
+    def split(self, batch: Any) -> Batch:
+        """Return the `Batch` for examples that the script has drawn itself, the same in all workers.
+
+        ``batch`` is a tensor or a nest of tensors, which is split along the first dimension.
+        """
+        if not self._in_step:
+            raise UserError("call run.split() in a loop such as `for step in run.steps(1000):`")
+        compares = self.step % COMPARE_DATA_EVERY == 0
+        return Batch(self, split_batch(batch, self._script.framework), compares_content=compares)
+
+    def log(self, **metrics: Any) -> None:
+        """Report scalar metrics to the progress output, the status page and the trackers.
+
+        In the loop over microbatches, pass means over the microbatch. `Batch.metrics` then has their
+        means over the step. Elsewhere in a step, the values count for that step. Outside a step, they
+        count as the results of a validation.
+        """
+        if self._microbatch is not None and "loss" in metrics:
+            raise UserError('run.log(): the run reports "loss" itself; choose another name')
+        if self._microbatch is not None:
+            self._microbatch.metrics |= metrics
+            return
+        values = {name: float(value) for name, value in metrics.items()}
+        if self._summary is not None:
+            self._summary = self._summary._replace(metrics={**self._summary.metrics, **values})
+        else:
+            self._script.group.report_metrics(values)
+
+    def evaluate(self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
+        """Share a validation among the workers. All of them must call this method.
+
+        Args:
+            data: A data loader or any other iterable. Its batches are neither split nor merged.
+            function: Computes a batch's output, such as a loss, predictions or a dict of both. It must
+                have no side effects, because each worker calls it only for some batches.
+
+        Returns:
+            The output of each batch, in order and in every worker.
+        """
+        self._require_whole_step("run.evaluate()")
+        script, outputs = self._script, list[T]()
+        limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
+
+        def part(index: int, count: int) -> Part:
+            return Part(0, count, self._seed("evaluate", index))
+
+        def predict(index: int, count: int) -> list[Part]:
+            return [part(index, count)] if index % limit in script.group.share(limit) else []
+
+        with contextlib.closing(self._open_source(data, predict)) as source, self._evaluating():
+            while batches := list(islice(iter(source.next, None), limit)):
+                checksum = self._seed(*(batch.checksum for batch in batches)) % 16**8
+                label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
+                collective = script.group.begin(label, len(batches), ())
+                while not isinstance(work := collective.next(), Total):
+                    results = []
+                    for index in range(work.start, work.stop):
+                        whole = part(len(outputs) + index, batches[index].count)
+                        loaded = batches[index].load(whole)
+                        with script.generators.seeded(whole.seed + 1):
+                            results.append(encode(function(loaded), script.framework))
+                    collective.finish(results, 0)
+                outputs += [decode(result, script.framework) for result in work.parts]
+        return outputs
+
+    def _epochs(self, values: Sequence[int], iterator: Callable[[], Any]) -> Iterator[int]:
+        script = self._script
+        self._require_whole_step("run.epochs()")
+        with script.open_loop() as loop:
+            if 0 < loop.index < len(values):
+                advance_counters(iterator(), loop.index)
+            while loop.index < len(values):
+                script.mark((*loop.position, loop.index))
+                self.epoch, self._epochs_left = values[loop.index], len(values) - loop.index
+                try:
+                    yield self.epoch
+                finally:
+                    self._epochs_left = 1
+                    self._end_epoch()
+                self._require_whole_step("the next epoch")
+                script.advance(loop)
+
+    def _steps(self, data: Iterable[Any], iterator: Callable[[], Any]) -> Iterator[Any]:
+        script = self._script
+        self._require_whole_step("run.steps()")
+        with script.open_loop() as loop:
+            if loop.index == END:
+                return
+            script.mark(loop.position)
+            if script.is_catching_up:
+                script.boundary((*loop.position, loop.index))
+            with contextlib.closing(self._resume_source(loop, data)) as loop.source:
+                if loop.index:
+                    advance_counters(iterator(), loop.index)
+                yield from self._take_steps(loop, loop.source)
+            if len(loop.position) == 1:
+                self._end_epoch()
+            script.compare(always=self._epochs_left == 1)
+
+    def _take_steps(self, loop: Loop, source: Source) -> Iterator[Any]:
+        script, progress, started = self._script, self._script.progress, time.monotonic()
+        left = source.length and source.length * self._epochs_left - loop.index
+        script.group.report_length(
+            left and progress.steps + left, progress.epochs + self._epochs_left
+        )
+        while (drawn := source.next()) is not None:
+            self._in_step, self._passes = True, 0
+            compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
+            try:
+                yield (
+                    drawn
+                    if isinstance(drawn, int)
+                    else Batch(self, drawn, compares_content=compares)
+                )
+            finally:
+                self._end_step()
+            self._require_whole_step("the next step")
+            script.advance(loop)
+            if is_due(self.step):
+                script.compare()
+            # The code after the last step may fail, so a checkpoint protects what was trained.
+            is_last = self._epochs_left == 1 and loop.index == source.length
+            is_worth = len(loop.position) > 1 or time.monotonic() - started > CHECKPOINT_AFTER
+            script.boundary((*loop.position, loop.index), checkpoint=is_last and is_worth)
+
+    def _resume_source(self, loop: Loop, data: Iterable[Any]) -> Source:
+        """Open the data of a loop, at the loop's current index."""
+        script, first = self._script, self.step - loop.index
+
+        def predict(index: int, count: int) -> list[Part]:
+            parts = self._parts(count)
+            own = script.group.share(parts)
+            return [part for i in own for part in self._pieces(first + index, count, parts, i)]
+
+        if isinstance(data, range):
+            return _Numbers(data, loop.index)  # type: ignore[return-value]
+        if not loop.index:
+            return self._open_source(data, predict)
+        now = script.generators.get()
+        script.generators.set(script.progress.marks[loop.position][0])
+        source = self._open_source(data, predict)
+        source.restore(script.saved_source)
+        script.generators.set(now)
+        return source
+
+    def _end_step(self) -> None:
+        progress, summary = self._script.progress, self._summary
+        self._in_step, self._summary = False, None
+        if self._open_batch is None:
+            self._phase["step"] += 1
+        if summary is not None and self._open_batch is None:
+            progress.steps += 1
+            add_metrics(progress.epoch_sums, dict(summary.metrics), summary.examples)
+            self._script.group.report_step(summary)
+
+    def _end_epoch(self) -> None:
+        progress = self._script.progress
+        if progress.epoch_sums and not self._script.is_catching_up:
+            progress.epochs += 1
+            self._script.group.report_epoch(progress.epochs, means_of(progress.epoch_sums))
+            progress.epoch_sums = {}
+
+    def _require_whole_step(self, what: str) -> None:
+        if self._open_batch is not None:
+            raise UserError(
+                f"{what} cannot begin before the loop over the microbatches has ended, since the other "
+                "workers need their gradients: do not nest it there, and use `break` only after it"
+            )
+
+    # What a `Batch` needs
+
+    def _seed(self, *keys: object) -> int:
+        return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
+
+    def _parts(self, examples: int) -> int:
+        """Return the number of microbatches of a step. A short step may have fewer than the others."""
+        wanted = self._description.microbatches or self._script.group.microbatches
+        return max(min(wanted, examples // self._min_examples), 1)
+
+    def _pieces(self, step: int, examples: int, parts: int, index: int) -> list[Part]:
+        """Return the examples of microbatch ``index``, in as many pieces as this worker needs."""
+        span = Span(examples * index // parts, examples * (index + 1) // parts)
+        count = -(-len(span) // self._max_examples) if self._max_examples else 1
+        pieces = span.split(max(min(count, len(span) // self._min_examples), 1))
+        return [Part(one.start, one.stop, self._seed(step, one.start)) for one in pieces]
+
+    def _current_microbatch(self, what: str) -> Microbatch:
+        if self._microbatch is None:
+            raise UserError(
+                f"call {what} in the loop over a step's microbatches: `for x in batch:`"
+            )
+        return self._microbatch
+
+    def _begin_microbatches(self, batch: Batch) -> None:
+        self._require_whole_step("a loop over a batch")
+        if not self._in_step or batch._step != self.step:
+            raise UserError("iterate over a batch during its own step, not afterward or in advance")
+        self._open_batch = batch
+
+    def _note(self, examples: Examples | None) -> bytes:
+        """Return what the workers compare in a step: their generators, and now and then their data."""
+        script = self._script
+        if script.is_local:
+            return b""
+        probe = examples.probe(self._seed("probe")) if examples is not None else None
+        return encode((script.generators.checksum(), probe and tuple(probe)), script.framework)
+
+    def _end_microbatches(self, batch: Batch, total: Total) -> None:
+        script, metrics = self._script, dict(batch.metrics)
+        self._open_batch, self._passes = None, self._passes + 1
+        if self._summary is None:
+            self._summary = StepSummary(script.progress.steps, batch.size, metrics, self._rate())
+        else:
+            metrics[f"loss_{self._passes}"] = metrics.pop("loss")
+            self.log(**metrics)
+        if not math.isfinite(batch.metrics["loss"]):
+            self._check_finite()
+        if len(set(total.workers.values())) > 1:
+            self._compare({k: decode(v, script.framework) for k, v in total.workers.items()})
+
+    def _compare(self, notes: dict[str, Any]) -> None:
+        script, (main, (generators, probe)) = self._script, next(iter(notes.items()))
+        for name, (_, other) in notes.items():
+            if probe and other and not Probe(*probe).matches(Probe(*other)):
+                raise UserError(
+                    f"{name} and {main} have loaded different examples for step {self.step}: give "
+                    "all workers the same files, and draw splits from the global random generators"
+                )
+        if others := [name for name, note in notes.items() if note[0] != generators]:
+            states = script.exchange("the comparison of the generators", script.generators.get())
+            script.generators.set(next(iter(states.values())))
+            if not self._warned:
+                self._warned = True
+                log.warning(
+                    f"{others[0]} had drawn other random numbers than {main} by step {self.step}, so "
+                    "the result is not reproducible; all workers go on with those of the main worker"
+                )
+
+    # What a framework provides
+
+    @abstractmethod
+    def _gradients(self) -> Gradients:
+        """Return the object that collects the gradients in the next loop over microbatches."""
+
+    def _open_source(self, data: Iterable[Any], predict: Predict) -> Source:
+        return open_source(data, self._script.framework, self._script.generators, predict)
+
+    def _evaluating(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext()
+
+    def _scalar(self, value: float) -> Any:
+        return value
+
+    def _rate(self) -> float | None:
+        return None
+
+    def _check_finite(self) -> None:  # noqa: B027
+        """Raise an error if the weights contain NaN or infinity. The base class cannot tell."""
+
+
+class _Numbers:
+    """Stands in for the `Source` of a loop over a range, whose position is the loop's index."""
+
+    def __init__(self, numbers: range, start: int) -> None:
+        self.length, self._numbers = len(numbers), iter(numbers[start:])
+
+    def next(self) -> int | None:
+        return next(self._numbers, None)
+
+    def state(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass

@@ -1,0 +1,164 @@
+"""Adds up the gradients and metrics of microbatches, in an order that does not depend on the worker."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from nodes.frameworks.group import Collective
+from paramserver.errors import UserError
+
+
+class SubtreeSum:
+    """Adds the gradients of consecutive microbatches as `paramserver.config.spec.reduction` prescribes.
+
+    Each array has a stack of partial sums, which merge like the carries of a binary counter. For
+    example, the gradients a, b and c of three microbatches leave the stacks [a], [a + b] and
+    [(a + b) + c]. The arrays stay on their device, and each is passed on as soon as it is complete.
+
+    Args:
+        microbatches: The number of microbatches.
+        arrays: The number of arrays in a gradient.
+        send: Called with the index and the sum of each array.
+    """
+
+    def __init__(self, microbatches: int, arrays: int, send: Callable[[int, Any], None]) -> None:
+        self._microbatches, self._send = microbatches, send
+        self._stacks: list[list[Any]] = [[] for _ in range(arrays)]
+        self._added = [0] * arrays
+
+    def add(self, index: int, array: Any) -> None:
+        """Add the next microbatch's array ``index``, float32, which may be overwritten, or None."""
+        stack = self._stacks[index]
+        added = self._added[index] = self._added[index] + 1
+        is_last = added == self._microbatches
+        for _ in range(len(stack) if is_last else (added & -added).bit_length() - 1):
+            if (left := stack.pop()) is not None:
+                if array is not None:
+                    left += array
+                array = left
+        if is_last:
+            self._send(index, array)
+        else:
+            stack.append(array)
+
+
+@dataclass(slots=True)
+class Microbatch:
+    """What the body of the script's loop reports about one microbatch.
+
+    Attributes:
+        examples: The number of its examples.
+        seed: The seed of its random numbers; 63 bits.
+        unit: The weight at which a mean loss is not scaled; see `record_loss`.
+        expected_calls: The number of losses that the body has had in earlier steps, or 0 if unknown.
+            During the last one's backward pass, finished arrays may already be added and sent.
+        is_probe: True if only the loss is needed, because the run checks whether it is a mean.
+        calls: The number of losses so far.
+        weight: The number by which the summed loss was divided, or None before the first loss.
+        means: The sum of the losses that are means over the microbatch.
+        sums: The sum of the losses that are sums over the microbatch.
+        metrics: The logged means.
+        is_known: False if some loss might be a sum, although the script has passed it as a mean.
+        is_invalid: True if an array was sent, but got a further gradient afterward.
+    """
+
+    examples: int
+    seed: int
+    unit: float = 1.0
+    expected_calls: int = 0
+    is_probe: bool = False
+    calls: int = 0
+    weight: float | None = None
+    means: Any = 0.0
+    sums: Any = 0.0
+    metrics: dict[str, Any] = field(default_factory=dict)
+    is_known: bool = True
+    is_invalid: bool = False
+
+    def record_loss(self, loss: Any, weight: Any, reduction: str) -> float:
+        """Record a loss, and return the factor by which its gradient must be multiplied.
+
+        A mean is multiplied by ``weight / unit``, and the step's total later by ``unit`` over the sum
+        of all weights. The unit is close to that sum, so float16 gradients keep their usual range.
+
+        Raises:
+            UserError: An argument is invalid, or two losses have different weights.
+        """
+        if reduction not in ("mean", "sum") or (reduction == "sum" and weight is not None):
+            raise UserError('reduction must be "mean", or "sum" without a weight')
+        weight = float(self.examples if weight is None else weight)
+        if not 0 <= weight < math.inf:
+            raise UserError(f"the weight of a loss must be finite and at least 0, not {weight}")
+        if self.weight not in (None, weight):
+            raise UserError(
+                f"the losses of one microbatch have the weights {self.weight:g} and {weight:g}: "
+                "give each loss its own loop over the batch, or pass the same weight="
+            )
+        self.weight, self.calls = weight, self.calls + 1
+        if reduction == "sum":
+            self.sums = self.sums + loss
+            return 1.0
+        self.means = self.means + loss if weight else self.means
+        return float(weight) / self.unit
+
+
+class Gradients(Protocol):
+    """A framework's part in one loop over a step's microbatches.
+
+    Attributes:
+        sizes: The number of elements of each array, in about the order in which they are finished.
+        expects_overflow: True if the script handles gradients that are not finite, as GradScaler does.
+    """
+
+    sizes: Sequence[int]
+    expects_overflow: bool
+
+    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+        """Prepare for the body of the script's loop."""
+
+    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+        """Complete the microbatch's arrays in ``sums``, and undo the body's effects on the model.
+
+        Returns:
+            A small tree, which `apply` receives in every worker.
+
+        Raises:
+            UserError: The body did something that the other workers cannot reproduce.
+        """
+
+    def send(self, collective: Collective, index: int, array: Any) -> None:
+        """Move a finished array to the host, and pass it to `Collective.send` before `stop` returns."""
+
+    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+        """Give the script the step's gradient, which is ``arrays`` times ``scale``.
+
+        ``trees`` has the result of `stop` for each of the step's microbatches, in order.
+        """
+
+    def close(self) -> None:
+        """Release what the loop has held, however it has ended."""
+
+
+def weighted_means(records: Iterable[tuple[dict[str, float], float]]) -> dict[str, float]:
+    """Return the mean of each metric over the pairs of metrics and weight that have it."""
+    sums: dict[str, tuple[float, float]] = {}
+    for metrics, weight in records:
+        add_metrics(sums, metrics, weight)
+    return means_of(sums)
+
+
+def add_metrics(
+    sums: dict[str, tuple[float, float]], means: dict[str, float], weight: float
+) -> None:
+    """Add ``means`` with ``weight`` to each metric's pair of weighted sum and total weight."""
+    for name, value in means.items() if weight else ():
+        total, weights = sums.get(name, (0.0, 0.0))
+        sums[name] = total + value * weight, weights + weight
+
+
+def means_of(sums: dict[str, tuple[float, float]]) -> dict[str, float]:
+    """Return the mean of each metric in the ``sums`` of `add_metrics`."""
+    return {name: total / weight for name, (total, weight) in sums.items()}

@@ -1,0 +1,175 @@
+"""Collects the gradients of a step's microbatches, and turns their total into each ``.grad``.
+
+A microbatch's backward pass writes into fresh tensors, which are added on their device in the order of
+the reduction tree. A hook hands each tensor on as soon as autograd has finished it, so the transfer
+overlaps with the rest of the backward pass, as in DistributedDataParallel (Li et al. 2020). Meanwhile,
+``.grad`` keeps the value that it had before the loop, and the total is then added to that.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from nodes.frameworks.group import Collective
+from nodes.frameworks.loop import Microbatch, SubtreeSum
+from nodes.frameworks.torch.buffers import Buffers
+from paramserver.errors import UserError
+
+UNUSED, DENSE, SPARSE = range(3)
+"""The kinds of gradient that a microbatch can give a parameter."""
+_ZERO = torch.zeros(())
+
+
+class TorchGradients:
+    """One loop over a step's microbatches; implements `nodes.frameworks.loop.Gradients`.
+
+    Args:
+        names: The name of each registered parameter, frozen or not, in the order of the forward pass.
+        buffers: The registered modules' buffers.
+        expects_overflow: True if the script has an enabled GradScaler.
+        stays_on_device: True if there are no other workers, so that nothing needs to reach the host.
+    """
+
+    def __init__(
+        self,
+        names: dict[Any, str],
+        buffers: Buffers,
+        *,
+        expects_overflow: bool,
+        stays_on_device: bool,
+    ) -> None:
+        self._names, self._buffers, self._stays_on_device = names, buffers, stays_on_device
+        self._flags = self._read_flags()
+        self._parameters = [parameter for parameter in reversed(names) if parameter.requires_grad]
+        self.sizes: Sequence[int] = [parameter.numel() for parameter in self._parameters]
+        self.expects_overflow = expects_overflow
+        self._earlier = [parameter.grad for parameter in self._parameters]
+        self._versions = [None if grad is None else grad._version for grad in self._earlier]
+        self._sent: list[Any] = [None] * len(self.sizes)
+        self._copying: deque[tuple[Any, Collective, int, Any]] = deque()
+        self._microbatch: Microbatch | None = None
+        self._hooks: list[Any] = []
+        buffers.begin()
+
+    def _read_flags(self) -> list[tuple[bool, int]]:
+        return [(parameter.requires_grad, parameter._version) for parameter in self._names]
+
+    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+        """Prepare for the body of the script's loop."""
+        self._microbatch, self._sums = microbatch, sums
+        self._fresh: list[Any] = [None] * len(self.sizes)
+        self._kinds = bytearray(len(self.sizes))
+
+    def backward(self, loss: Any, options: dict[str, Any]) -> None:
+        """Add the gradient of a scaled loss to the current microbatch's."""
+        assert self._microbatch is not None
+        self._check_untouched()
+        is_last = self._microbatch.calls == self._microbatch.expected_calls
+        hooks = []
+        for index, parameter in enumerate(self._parameters):
+            parameter.grad, self._fresh[index] = self._fresh[index], None
+            if is_last and not self._stays_on_device and parameter.requires_grad:
+                hooks.append(
+                    parameter.register_post_accumulate_grad_hook(partial(self._take, index))
+                )
+        try:
+            loss.backward(**options)
+        finally:
+            for hook in hooks:
+                hook.remove()
+            for index, parameter in enumerate(self._parameters):
+                self._fresh[index], parameter.grad = parameter.grad, self._earlier[index]
+
+    def _take(self, index: int, parameter: Any) -> None:
+        grad, parameter.grad = parameter.grad, None
+        self._add(index, grad)
+
+    def _add(self, index: int, grad: Any) -> None:
+        assert self._microbatch is not None
+        if grad is None:
+            return
+        if self._kinds[index]:  # as when checkpointed segments share a parameter
+            self._microbatch.is_invalid = True
+            return
+        self._kinds[index] = SPARSE if grad.is_sparse else DENSE
+        self._sums.add(index, grad.detach().to_dense().float().reshape(-1))
+
+    def _check_untouched(self) -> None:
+        for parameter, earlier, version in zip(
+            self._parameters, self._earlier, self._versions, strict=True
+        ):
+            if parameter.grad is not earlier or (
+                earlier is not None and earlier._version != version
+            ):
+                raise UserError(
+                    f"the gradient of {self._names[parameter]} was changed in the loop over the "
+                    "microbatches: call run.backward(loss) instead of loss.backward(), zero_grad() "
+                    "before that loop, and clip the gradients after it"
+                )
+
+    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+        """Hand on the remaining gradients, and return their kinds and the changes of the buffers."""
+        self._check_untouched()
+        if (flags := self._read_flags()) != self._flags:
+            changed = zip(self._names.values(), flags, self._flags, strict=True)
+            raise UserError(
+                f"{next(name for name, new, old in changed if new != old)} was written to, frozen or "
+                "unfrozen in the loop over the microbatches, which not every worker executes: do that "
+                "before or after this loop"
+            )
+        for index, grad in enumerate(self._fresh):
+            self._add(index, grad)
+            if not self._kinds[index]:
+                sums.add(index, None)
+        self._fresh = []
+        self._send_copied(wait=True)
+        return bytes(self._kinds), self._buffers.take_changes()
+
+    def send(self, collective: Collective, index: int, array: Any) -> None:
+        """Pass a finished sum to the collective. From a GPU, it first goes to pinned memory."""
+        self._sent[index] = array
+        if array is None or self._stays_on_device:
+            collective.send(index, array)
+        elif array.device.type in ("cuda", "xpu"):  # asynchronous copies have corrupted data on MPS
+            pinned = torch.empty(array.shape, dtype=array.dtype, pin_memory=True)
+            pinned.copy_(array, non_blocking=True)
+            copied = torch.accelerator.current_stream(array.device).record_event()
+            self._copying.append((copied, collective, index, pinned))
+            self._send_copied(wait=False)
+        else:
+            collective.send(index, array.cpu().numpy())
+
+    def _send_copied(self, *, wait: bool) -> None:
+        while self._copying and (wait or self._copying[0][0].query()):
+            copied, collective, index, pinned = self._copying.popleft()
+            copied.synchronize()
+            collective.send(index, pinned.numpy())
+
+    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+        """Add the step's gradient to ``.grad`` of each parameter that some microbatch has used."""
+        self._buffers.apply([changes for _, changes in trees])
+        kinds = np.array([np.frombuffer(kinds, np.uint8) for kinds, _ in trees])
+        for index in np.flatnonzero(kinds.any(axis=0)).tolist():
+            parameter, out = self._parameters[index], self._sent[index]
+            total = torch.as_tensor(arrays[index]) if self.sizes[index] else torch.zeros(0)
+            # The tensor that was sent is free again. Adding zero turns -0.0 into 0.0, whose sign would
+            # otherwise depend on where the zeros of an unused parameter were added.
+            grad = torch.add(_ZERO, total.to(parameter.device), alpha=scale, out=out)
+            grad = grad.view(parameter.shape)
+            if DENSE not in kinds[:, index]:
+                grad = grad.to(parameter.dtype).to_sparse(1)
+            elif grad.dtype != parameter.dtype or not parameter.is_contiguous():
+                grad = torch.empty_like(parameter).copy_(grad)
+            parameter.grad = (
+                grad if self._earlier[index] is None else self._earlier[index].add_(grad)
+            )
+
+    def close(self) -> None:
+        """Drop the partial sums."""
+        self._sent, self._microbatch = [], None
