@@ -19,7 +19,7 @@ from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
 MAX_REQUEST_BYTES = 4 << 20
 """The bytes of rows above which a push to several slices of one shard is split into more requests.
 
-A shard updates rows on its event loop, and this many bytes of new rows block it for about 50 ms.
+A shard updates this many bytes in one turn of its event loop, which is the cheapest way.
 """
 
 

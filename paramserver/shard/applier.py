@@ -1,13 +1,15 @@
 """The applier, which executes the numerical work of a shard, such as updates, in order.
 
-Small jobs run on the event loop, and large jobs on a thread.
+Small jobs run on the event loop, and large jobs on a thread. Between jobs, the applier also writes the
+chunks of large row updates; see `paramserver.shard.rows.partition`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +26,7 @@ from paramserver.errors import (
     Rejected,
 )
 from paramserver.shard.jobs import Job, Runners
+from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.interface import OptimizerBackend
@@ -90,6 +93,7 @@ class Applier:
         self._queue: list[_QueuedWork] = []
         self._out_of_memory: set[ShardTable] = set()  # tables waiting for a retry
         self._decoding = WeakKeyDictionary[ShardTable, asyncio.Lock]()
+        self._unwritten: deque[RowPartition] = deque()
         self._wake = asyncio.Event()
         self.published = Notifier()
 
@@ -130,6 +134,28 @@ class Applier:
         if not (is_next and self._run_inline(queued)):
             self._wake.set()
         return queued.done
+
+    @property
+    def writes_rows(self) -> bool:
+        """True while deferred rows are being written. `published` is notified when that ends."""
+        return bool(self._unwritten)
+
+    def write_rows(self, partitions: Iterable[RowPartition | None]) -> None:
+        """Write the deferred updates of ``partitions``, one chunk per turn of the event loop."""
+        self._unwritten += [one for one in partitions if one is not None and one.unwritten]
+        if self._unwritten:
+            self._wake.set()
+
+    def _write_chunk(self) -> None:
+        partition = self._unwritten.popleft()
+        try:
+            if partition.unwritten:
+                partition.write_chunk()
+                self._unwritten.append(partition)
+        except OutOfMemory as error:  # the next request for these rows tries again
+            log.warning("%s", error)
+        if not self._unwritten:
+            self.published.notify()
 
     def run_codec(self, function: Callable[[CodecRunner], T]) -> asyncio.Future[T]:
         """Run an encoding or decoding function on the applier's thread, between two jobs."""
@@ -185,7 +211,10 @@ class Applier:
         """Run the oldest queued work, or wait for more. Tables that wait for memory are skipped."""
         runnable = (item for item in self._queue if item.work.table not in self._out_of_memory)
         queued = next(runnable, None)
-        if queued is None:
+        if self._unwritten:
+            self._write_chunk()
+            await asyncio.sleep(0)
+        elif queued is None:
             self._wake.clear()
             await self._wake.wait()
         elif self._run_inline(queued):
@@ -199,6 +228,8 @@ class Applier:
         Work that is too large or needs the device is left for the applier's thread.
         """
         table = queued.work.table
+        if self._unwritten and table.spec.rows:
+            return False
         try:
             if table.stopped is not None:
                 raise table.stopped.copy()
@@ -271,6 +302,8 @@ class Applier:
         self._queue.remove(queued)
         queued.release()
         failure = _finish_or_fail(queued, error)
+        if work.table.spec.rows and queued.job and queued.job.cost > MAX_INLINE_COST:
+            self.write_rows([slice_.rows for slice_ in work.table.slices.values()])
         if work.wakes_waiters or failure is not None:
             self.published.notify(work.table.name)
         if done.done():

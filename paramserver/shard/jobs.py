@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -152,6 +152,13 @@ class Checksum:
     result: str = ""
 
 
+@dataclass(slots=True)
+class SlowCall:
+    """An operation that calls a ``function`` that is too slow for the event loop."""
+
+    function: Callable[[], None]
+
+
 Op = (
     Sum
     | Average
@@ -164,6 +171,7 @@ Op = (
     | SumSquares
     | Merge
     | Checksum
+    | SlowCall
 )
 
 
@@ -217,6 +225,8 @@ class Job:
                     results.append(_sum_squares(values))
                 case Checksum() as op:
                     op.result = checksum_of(op.arrays)
+                case SlowCall(function):
+                    function()
                 case Merge() as op:
                     _merge(op)
                     self.bounded = False
@@ -227,6 +237,8 @@ def _cost(op: Op) -> float:
     if isinstance(op, Updates):
         overhead, per_element = UPDATE_COST[state_count(op.optimizer.name)]
         return sum([overhead + per_element * update.weights.size for update in op.updates])
+    if isinstance(op, SlowCall):
+        return math.inf
     if isinstance(op, Merge):
         overhead, per_element = UPDATE_COST[len(op.old)]
         return overhead + per_element * op.total.size

@@ -308,7 +308,11 @@ class Shard:
                 return read(ready)
             return self._pull_with_lease(request, table, replication, slices, read)
 
-        reached = partial(replies.has_reached, table, slices, step or 0, uncommitted=uncommitted)
+        def reached() -> bool:
+            if self._applier.writes_rows and any(s.rows and s.rows.unwritten for s in slices):
+                return False
+            return replies.has_reached(table, slices, step or 0, uncommitted=uncommitted)
+
         return self._reply_when(request, table, reached, reply)
 
     async def _pull_with_lease(

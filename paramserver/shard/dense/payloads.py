@@ -134,12 +134,15 @@ class SparseRows(Payload):
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         super().__init__(table, slices)
         gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in slices]
-        self._update = plan_rows(table, gradients, None, may_refuse=False)
+        self._update, self._ops = plan_rows(table, gradients, None, may_refuse=False)
+
+    def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
+        """Return the operation that computes the new rows, unless they are few and already computed."""
+        return self._ops
 
     def publish(self, job: Job) -> None:
         """Write the new rows."""
-        if self._update is not None:
-            self._update.apply()
+        self._update.apply()
 
 
 class MeanWeights(Payload):

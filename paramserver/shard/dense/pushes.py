@@ -13,7 +13,7 @@ from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
-from paramserver.shard.jobs import Job
+from paramserver.shard.jobs import Job, Op
 from paramserver.shard.messages import Push
 from paramserver.shard.replication.messages import DedupEntry
 from paramserver.shard.rows.update import RowUpdate
@@ -152,10 +152,11 @@ class SequencedPush(Work):
 
     def prepare(self) -> Job:
         """Return the job that updates the weights."""
+        ops: list[Op] = []
         if self._rows:
             gradients = [(s, self._rows[s], self._message.scale) for s in self.new]
             rate = self._message.learning_rate
-            self._row_update = plan_rows(self.table, gradients, rate, may_refuse=True)
+            self._row_update, ops = plan_rows(self.table, gradients, rate, may_refuse=True)
         outputs = [self.table.buffers.empty(slice_.size) for slice_ in self.new]
         self._changes = [
             Change(
@@ -168,7 +169,7 @@ class SequencedPush(Work):
             )
             for slice_, gradient, out in zip(self.new, self._gradients, outputs, strict=True)
         ]
-        return Job(update_ops(self.table, self._changes))
+        return Job(ops + update_ops(self.table, self._changes))
 
     def finish(self, job: Job) -> None:
         """Publish the new weights, and record the push as applied along with its staleness."""

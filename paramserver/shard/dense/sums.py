@@ -20,9 +20,10 @@ from typing import cast
 import numpy as np
 
 from paramserver.base import Doubles, Floats, Span
-from paramserver.config import Combine, Groups, Ranges, Rows, add_blocks, intersection, parent
+from paramserver.config import Combine, Groups, Ranges, intersection, parent
 from paramserver.shard.jobs import Sum
 from paramserver.shard.replication.messages import EncodedSum
+from paramserver.shard.rows.update import RowSums, add_lazily
 
 MAX_HELD_BYTES = 32 * 1024 * 1024
 """The maximum bytes of request bodies that a shard keeps for sums that wait for other pushes.
@@ -92,8 +93,8 @@ class SubtreeSum:
         body: The request body that contains ``values``, if any.
         buffer: The pooled buffer that contains ``values``, if any.
         operands: The two sums that are still to be added, or a single sum that is to be copied.
-        rows: The summed gradients of the slice's rows. Unlike ``values``, they are added immediately,
-            and never refer to a request body.
+        rows: The summed gradients of the slice's rows. Unlike ``values``, they never refer to a
+            request body, and are added immediately unless they are large.
         encoded: The compressed sums that this one consists of, with their payloads, if the backup may
             be sent those.
     """
@@ -107,7 +108,7 @@ class SubtreeSum:
     body: HeldBody | None = None
     buffer: Floats | None = None
     operands: tuple[SubtreeSum, ...] = ()
-    rows: Rows = ()
+    rows: RowSums = ()
     encoded: tuple[tuple[EncodedSum, Floats], ...] = ()
 
     def free(self) -> None:
@@ -179,7 +180,7 @@ class StepSums:
         return self._held[0].weight or 1.0
 
     @property
-    def rows(self) -> Rows:
+    def rows(self) -> RowSums:
         """The summed gradients of the rows in a complete step."""
         return self._held[0].rows
 
@@ -224,7 +225,7 @@ class StepSums:
                 intersection(new.unused, sibling.unused),
                 new.norm + sibling.norm,
                 operands=(new, sibling),
-                rows=tuple(map(add_blocks, new.rows, sibling.rows)),
+                rows=tuple(map(add_lazily, new.rows, sibling.rows)),
                 encoded=new.encoded + sibling.encoded,
             )
         self._hold(new)

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from paramserver.base import Doubles, Floats
-from paramserver.config import Groups, ParameterGroup, Ranges, Rows, complement, intersection
+from paramserver.config import Groups, ParameterGroup, Ranges, complement, intersection
 from paramserver.errors import OutOfMemory
-from paramserver.shard.jobs import CheckBounded, Copy, Op, Updates
-from paramserver.shard.rows.update import RowGradients, RowUpdate
+from paramserver.shard.jobs import CheckBounded, Copy, Op, SlowCall, Updates
+from paramserver.shard.rows.update import RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
@@ -117,36 +117,45 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
 
 def plan_rows(
     table: ShardTable,
-    gradients: Iterable[tuple[Slice, Rows, float]],
+    gradients: Iterable[tuple[Slice, RowSums, float]],
     learning_rate: float | None,
     *,
     may_refuse: bool,
-) -> RowUpdate | None:
-    """Compute the next update of the slices' rows; return None if the table has no sparse tables.
+) -> tuple[RowUpdate, list[Op]]:
+    """Compute the next update of the slices' rows, or leave that to the job if the update is large.
 
     Args:
-        table: The table.
+        table: A table that has sparse tables.
         gradients: For each slice, the gradients of its rows and their multiplier.
         learning_rate: The rate that the push asks for. It applies to the rows only if the table has
             no dense weights.
         may_refuse: False if the shard must take new rows even when it is full.
 
+    Returns:
+        The update, and the operations that have to precede the update of the dense weights.
+
     Raises:
-        NotFinite, OutOfMemory, ShardFull: Nothing was changed.
+        NotFinite, OutOfMemory, ShardFull: Nothing was changed. The operations may raise these too.
     """
-    if not table.spec.rows:
-        return None
     own = [RowGradients(s.rows, rows, scale) for s, rows, scale in gradients if s.rows is not None]
-    try:
-        update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
-    except MemoryError:
-        raise OutOfMemory(
-            f"out of memory while updating the rows of table {table.name!r}"
-        ) from None
-    if may_refuse:
-        table.memory.require_room(table.name, update.new_bytes)
+    update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
+    memory = table.memory.frozen() if update.is_large else table.memory
+
+    def compute() -> None:
+        try:
+            update.compute()
+        except MemoryError:
+            raise OutOfMemory(
+                f"out of memory while updating the rows of table {table.name!r}"
+            ) from None
+        if may_refuse:
+            memory.require_room(table.name, update.new_bytes)
+
+    if update.is_large:
+        return update, [SlowCall(compute)]
+    compute()
     update.reserve()
-    return update
+    return update, []
 
 
 def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:

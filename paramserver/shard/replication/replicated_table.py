@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -322,6 +323,14 @@ class ReplicatedTable:
                 "add a shard, or raise its cluster.shard_memory"
             )
         rows.add(piece, block)
+
+    def staged_for(self, batch: SliceBatch) -> IncomingRows | None:
+        """Return the rows that were sent ahead of a batch, if there are any and all have arrived."""
+        local, rows = self.slices.get(batch.slice), batch.rows
+        if local is not None and rows is not None and rows.staged:
+            with contextlib.suppress(Rejected):
+                return self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
+        return None
 
     def _staged(self, local: SliceReplica, transfer: tuple[int, int], pieces: int) -> IncomingRows:
         """Return the sparse table rows that arrived in separate requests ahead of their batch.

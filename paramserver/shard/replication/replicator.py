@@ -460,10 +460,15 @@ class Replicator:
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
         newest = max([batch.chain_version for batch in request.message.batches], default=0)
-        takes_time = _has_snapshot(request.message) or _has_update(request.message)
+        message = request.message
+        takes_time = _has_snapshot(message) or _has_update(message) or self._has_many_rows(message)
         if self._view.map.revision >= newest and not takes_time:
             return self._store_batches(request, {}, mismatched=False)
         return self._receive_when_ready(request, newest)
+
+    def _has_many_rows(self, message: ReplicateSlices) -> bool:
+        """Return True if a message's rows were sent ahead, or have to wait for earlier rows."""
+        return any(b.rows and (b.rows.staged or self._applier.writes_rows) for b in message.batches)
 
     async def _receive_when_ready(
         self, request: Request[ReplicateSlices], revision: int
@@ -472,6 +477,11 @@ class Replicator:
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         if _has_snapshot(request.message):
             await self._warm_up(request.message.table, wait)
+        if self._has_many_rows(request.message):
+            for batch in request.message.batches:
+                if (rows := self._replicated(request).staged_for(batch)) is not None:
+                    await asyncio.get_running_loop().run_in_executor(None, rows.merge)
+            await self._applier.published.until(lambda: not self._applier.writes_rows, wait)
         replays = await self._replay(request) if _has_update(request.message) else []
         replayed = {replay.index: replay for replay, matches in replays if matches}
         mismatched = len(replayed) < len(replays)
@@ -561,6 +571,8 @@ class Replicator:
                 raise  # if this persists, the leader removes this replica from the chain
             except (Rejected, NotReady) as error:
                 log.debug("rejected a batch: %s", error)
+            else:
+                self._applier.write_rows([replicated.slices[batch.slice].backup.rows])
         if replicated.remote:
             self._applier.published.notify(message.table)  # for `PullBackup`
         acked: list[int] = []

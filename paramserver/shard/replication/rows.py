@@ -16,7 +16,13 @@ import numpy as np
 from paramserver.config import KEY_BYTES, RowBlock, TableSpec, merge_blocks
 from paramserver.errors import BadMessage, Rejected
 from paramserver.shard.replication.messages import SNAPSHOT_ROWS, RowPiece, RowsBatch
-from paramserver.shard.rows.partition import LoggedUpdate, RowMemory, RowPartition, RowSnapshot
+from paramserver.shard.rows.partition import (
+    LoggedUpdate,
+    RowMemory,
+    RowPartition,
+    RowSnapshot,
+    fits_one_turn,
+)
 from paramserver.shard.slice import RETAINED_STEPS
 
 MAX_INLINE_BYTES = 8 << 20
@@ -65,6 +71,7 @@ def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool
     logs = [update.after for update in _latest(partition, updates or 0) if update.after is not None]
     snapshot = len(logs) != updates
     if snapshot:
+        partition.flush()
         logs = [u.before for u in _latest(partition, RETAINED_STEPS if has_steps else 0)]
     pieces = [
         piece
@@ -111,6 +118,7 @@ class IncomingRows:
         self._snapshot: RowPartition | None = None
         self._blocks: dict[tuple[int, int], list[RowBlock]] = {}
         self._logs: list[list[RowBlock]] = []
+        self._is_large = False
 
     def add(self, piece: RowPiece, block: RowBlock) -> None:
         """Store one block of rows received from the predecessor, or raise `OutOfMemory`."""
@@ -121,6 +129,14 @@ class IncomingRows:
         else:
             self._blocks.setdefault((piece.update, piece.store), []).append(block)
         self.pieces += 1
+
+    def merge(self) -> None:
+        """Join the pieces of each log, on any thread, so that `prepare` has nothing to copy.
+
+        Call this method only once all pieces that were sent ahead have arrived.
+        """
+        for log, blocks in self._blocks.copy().items():
+            self._blocks[log] = [merge_blocks(blocks.copy())]
 
     def prepare(self, batch: RowsBatch, n: int, own: RowPartition) -> None:
         """Validate the pieces and allocate memory for the new rows, so that `install` cannot fail.
@@ -147,7 +163,9 @@ class IncomingRows:
             ]
             for update in range(first, batch.updates)
         ]
-        if not batch.snapshot:
+        own.flush()
+        self._is_large = not fits_one_turn(sum([b.nbytes for log in self._logs for b in log]))
+        if not batch.snapshot and not self._is_large:
             for store, blocks in zip(own.stores, zip(*self._logs, strict=True), strict=False):
                 store.reserve(sum([len(block.keys) for block in blocks]))
 
@@ -161,5 +179,5 @@ class IncomingRows:
             own.restore(n, self._logs)
         else:
             for after in self._logs:
-                own.redo(after)
+                (own.defer if self._is_large else own.redo)(after)
         return own

@@ -3,6 +3,11 @@
 Rows are updated in place, and each update leaves two logs. The *undo log* has the changed records as
 they were before, so that readers can reconstruct an earlier version. The *redo log* has the new
 records, and is what the backups receive.
+
+Writing a million rows would block the event loop for a second, and the leader would take the shard for
+dead. So a large update is *deferred*: it is logged at once, and written to the stores in chunks,
+between other requests. Whatever needs the stores earlier calls `RowPartition.flush`, so deferring
+never changes a result. The usual readers avoid that pause by waiting for the last chunk.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -37,11 +42,18 @@ MAX_BACKLOG_BYTES = 64 << 20
 
 A successor that falls further behind is sent a snapshot.
 """
+MAX_TURN_BYTES = 4 << 20
+"""The most bytes of rows that an update handles in one turn of the event loop; about 50 ms if new."""
 MIN_SWEEP, SWEEP_RATE = 256, 8
 """How many slots an update examines for expired rows.
 
 It examines ``MIN_SWEEP`` slots, plus ``SWEEP_RATE`` for each row that it writes.
 """
+
+
+def fits_one_turn(size: int) -> bool:
+    """Return True if ``size`` bytes of rows may be updated without yielding to the event loop."""
+    return size <= MAX_TURN_BYTES
 
 
 def store_widths(spec: TableSpec) -> list[int]:
@@ -107,8 +119,17 @@ class RowMemory:
         """
         if not size:
             return True
-        held = sum([partition.nbytes for partition in self.partitions if not partition.tentative])
-        return self.dense + held + size <= self.limit * (1 + margin)
+        return self._held + size <= self.limit * (1 + margin)
+
+    @property
+    def _held(self) -> int:
+        return self.dense + sum([one.nbytes for one in self.partitions if not one.tentative])
+
+    def frozen(self) -> RowMemory:
+        """Return a copy with the current usage, whose `require_room` another thread may call."""
+        copy = RowMemory(self.shard, self.limit)
+        copy.dense = self._held
+        return copy
 
     def require_room(self, table: str, size: int, *, margin: float = 0.0) -> None:
         """Raise `ShardFull` if ``size`` more bytes of rows would exceed the shard's memory limit."""
@@ -134,6 +155,15 @@ class LoggedUpdate(NamedTuple):
     nbytes: int
 
 
+class _Chunk(NamedTuple):
+    """The records ``after`` that update ``n`` has yet to write, and their part of its undo log."""
+
+    n: int
+    store: int
+    after: RowBlock
+    before: RowBlock
+
+
 class RowPartition:
     """One slice's rows, from all of the sparse tables in a `TableSpec`.
 
@@ -148,6 +178,8 @@ class RowPartition:
         log: The logs of the latest updates, oldest first. The last entry is update number ``n``.
         tentative: True while the partition is still being received as a snapshot, or belongs to a
             joining replica.
+        unwritten: The chunks of deferred updates, oldest first. Until they are written, `stores`, the
+            sizes and the undo logs are incomplete.
     """
 
     def __init__(self, spec: TableSpec, memory: RowMemory) -> None:
@@ -157,6 +189,7 @@ class RowPartition:
         self.log: deque[LoggedUpdate] = deque()
         self.snapshots: list[RowSnapshot] = []
         self.tentative = False
+        self.unwritten: deque[_Chunk] = deque()
         self._log_bytes = 0
         memory.partitions.add(self)
 
@@ -191,6 +224,7 @@ class RowPartition:
 
         `log` must still contain all updates since then.
         """
+        self.flush()
         records = self.stores[store].take(self.stores[store].find(keys))
         for age in range(1, self.n - n + 1):
             _undo(keys, records, self.log[-age].before[store])
@@ -211,7 +245,7 @@ class RowPartition:
             self._append(before, None)
 
     def apply(self, after: Sequence[RowBlock], found: Sequence[tuple[Slots, Floats]]) -> None:
-        """Apply the next update.
+        """Apply the next update. No chunks may be `unwritten`.
 
         Args:
             after: The new records, one block per store.
@@ -225,12 +259,39 @@ class RowPartition:
         self.n += 1
         self._append(before, after)
         if self.snapshots:
-            self.snapshots[-1].record(before)
+            self.snapshots[-1].record(enumerate(before))
         for index, table in enumerate(self.tables):
             if table.expire_after is not None:
-                self._sweep(
-                    index, table.expire_after, MIN_SWEEP + SWEEP_RATE * len(after[index].keys)
-                )
+                self._sweep(index, table.expire_after, len(after[index].keys))
+
+    def defer(self, after: Sequence[RowBlock]) -> None:
+        """Log the next update, and leave it to `write_chunk` to store its records ``after``."""
+        before = [RowBlock(block.keys, np.empty_like(block.values)) for block in after]
+        self.n += 1
+        self._append(before, after)
+        for store, (new, old) in enumerate(zip(after, before, strict=True)):
+            rows = max(MAX_TURN_BYTES // self.stores[store].row_bytes, 1)
+            for start in range(0, len(new.keys), rows):
+                parts = new.part(start, start + rows), old.part(start, start + rows)
+                self.unwritten.append(_Chunk(self.n, store, *parts))
+
+    def write_chunk(self) -> None:
+        """Write the oldest `unwritten` chunk, or raise `OutOfMemory` and keep it."""
+        n, index, after, before = self.unwritten[0]
+        store = self.stores[index]
+        slots = store.find(after.keys)
+        before.values[:] = store.take(slots)
+        store.write(after, slots, before.values)
+        self.unwritten.popleft()
+        if earlier := [snapshot for snapshot in self.snapshots if snapshot.n < n]:
+            earlier[-1].record([(index, before)])
+        if index < len(self.tables) and (expire_after := self.tables[index].expire_after):
+            self._sweep(index, expire_after, len(slots))
+
+    def flush(self) -> None:
+        """Write all `unwritten` chunks at once, or raise `OutOfMemory`."""
+        while self.unwritten:
+            self.write_chunk()
 
     def redo(self, after: Sequence[RowBlock]) -> None:
         """Apply the next update on a backup, from the primary's redo log."""
@@ -242,10 +303,10 @@ class RowPartition:
         self.log.append(LoggedUpdate(before, after, size))
         self._log_bytes += size
 
-    def _sweep(self, index: int, expire_after: int, slots: int) -> None:
+    def _sweep(self, index: int, expire_after: int, written: int) -> None:
         """Free some rows that have expired in every version that can still be read."""
         oldest = min([self.n - len(self.log), *(one.expired_at for one in self.snapshots)])
-        age = expire_after + self.n - oldest
+        age, slots = expire_after + self.n - oldest, MIN_SWEEP + SWEEP_RATE * written
         self.stores[index].sweep(slots, lambda records: ages(records, self.n) >= age)
 
     def trim(self, readable: int, unacknowledged: int) -> None:
@@ -289,12 +350,13 @@ class RowSnapshot:
         self.expired_at = self.n - undone
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
 
-    def record(self, before: Sequence[RowBlock]) -> None:
-        """Save the undo log of an update that was applied after this snapshot was pinned.
+    def record(self, before: Iterable[tuple[int, RowBlock]]) -> None:
+        """Save (store, block) pairs from the undo log of an update that came after this snapshot.
 
         Blocks of similar size are merged, as in an LSM tree, so that a read has few blocks to search.
         """
-        for blocks, block in zip(self._undo, before, strict=True):
+        for store, block in before:
+            blocks = self._undo[store]
             blocks.append(block)
             first, size = len(blocks) - 1, len(block.keys)
             while first and 2 * size >= len(blocks[first - 1].keys):
@@ -313,6 +375,7 @@ class RowSnapshot:
         The array is unsorted, and may also contain duplicates and keys that have no row in this
         snapshot.
         """
+        self.partition.flush()
         changed = [block.keys for block in self._changes(store)]
         keys = self.partition.stores[store].keys()
         return np.concatenate([keys, *changed]) if changed else keys

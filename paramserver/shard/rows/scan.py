@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 import numpy as np
 
 from paramserver.config import KEY_BYTES, Keys, RowBlock
-from paramserver.shard.rows.partition import RowSnapshot
+from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 
 CHUNK_BYTES = 2 << 20
 """The bytes of rows that are read at a time, which takes about 10 ms."""
@@ -21,13 +21,21 @@ async def read_pinned(snapshot: RowSnapshot, store: int) -> AsyncGenerator[RowBl
     Every replica yields the same records for the same version. The generator holds the sorted keys in
     memory, which takes 8 bytes per row.
     """
+    await _flush_gradually(snapshot.partition)
     keys, rows = await sorted_keys(snapshot, store), chunk_rows(snapshot.partition.widths[store])
     for start in range(0, len(keys), rows):
         if start:
             await asyncio.sleep(0)
+        await _flush_gradually(snapshot.partition)
         block = snapshot.read(store, keys[start : start + rows])
         if len(block.keys):
             yield block
+
+
+async def _flush_gradually(partition: RowPartition) -> None:
+    while partition.unwritten:
+        partition.write_chunk()
+        await asyncio.sleep(0)
 
 
 def chunk_rows(width: int) -> int:

@@ -125,9 +125,10 @@ class RowStore:
         if len(keys) > MAX_REMEMBERED_KEYS:
             return self._index.find(keys, self._keys.array)
         wanted = keys.tobytes()  # faster to compare than an array
-        if self._found is None or self._found[0] != wanted:
-            self._found = wanted, self._index.find(keys, self._keys.array)
-        return self._found[1]
+        found = self._found  # read once, because the applier's thread may look up other keys
+        if found is None or found[0] != wanted:
+            found = self._found = wanted, self._index.find(keys, self._keys.array)
+        return found[1]
 
     def take(self, slots: Slots) -> Floats:
         """Return a copy of the records in slots, float32 [n, width]."""

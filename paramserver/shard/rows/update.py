@@ -18,6 +18,7 @@ from paramserver.config import (
     RowBlock,
     Rows,
     RowsSpec,
+    add_blocks,
     initial_rows,
     put_rows,
     rate_at,
@@ -26,7 +27,7 @@ from paramserver.config import (
 from paramserver.errors import BadMessage
 from paramserver.shard.rows.index import MISSING, Slots
 from paramserver.shard.rows.optimizers import new_records, optimize
-from paramserver.shard.rows.partition import RowPartition, ages, lacks_row, stamp
+from paramserver.shard.rows.partition import RowPartition, ages, fits_one_turn, lacks_row, stamp
 from paramserver.shard.rows.store import Mask, RowStore, is_absent
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.errors import NotFinite
@@ -93,16 +94,39 @@ def read_rows(
 def missing_bytes(partition: RowPartition, rows: Rows) -> int:
     """Return the bytes of memory needed for those of a gradient's ``rows`` that do not exist yet."""
     size = 0
+    partition.flush()
     for store, block in zip(partition.stores, rows, strict=False):
         size += store.row_bytes * int(is_absent(store.take(store.find(block.keys))).sum())
     return size
+
+
+class BlockSum(NamedTuple):
+    """Two blocks that are too large to be added on the event loop, and their total bytes."""
+
+    left: RowBlock | BlockSum
+    right: RowBlock | BlockSum
+    nbytes: int
+
+
+RowSums = tuple[RowBlock | BlockSum, ...]
+"""`Rows` whose largest additions are left to `RowUpdate.compute`."""
+
+
+def add_lazily(left: RowBlock | BlockSum, right: RowBlock | BlockSum) -> RowBlock | BlockSum:
+    """Return the sum of two blocks, which is computed now only if they are small."""
+    total = BlockSum(left, right, left.nbytes + right.nbytes)
+    return _total(total) if fits_one_turn(8 * total.nbytes) else total  # a push has many slices
+
+
+def _total(rows: RowBlock | BlockSum) -> RowBlock:
+    return rows if isinstance(rows, RowBlock) else add_blocks(_total(rows.left), _total(rows.right))
 
 
 class RowGradients(NamedTuple):
     """The gradients for the rows of one slice, and the factor ``scale`` to multiply them by."""
 
     partition: RowPartition
-    rows: Rows
+    rows: RowSums
     scale: float
 
 
@@ -115,7 +139,9 @@ class _Write(NamedTuple):
 
 
 class RowUpdate:
-    """Computes the next update of the rows of several slices. No row changes until `apply` is called.
+    """The next update of the rows of several slices. Call `compute`, `reserve` and `apply` in turn.
+
+    No row changes until `apply` is called.
 
     Args:
         gradients: One entry per slice. No other update of these slices may come before `apply`.
@@ -123,10 +149,12 @@ class RowUpdate:
         learning_rate: If given, it replaces the scheduled rates.
 
     Attributes:
+        is_large: True if the update is too large for one turn of the event loop. It should then be
+            computed on a thread, and `apply` defers its writes.
         new_bytes: The memory that the new rows will take.
 
     Raises:
-        NotFinite: A row would contain NaN or infinity.
+        OutOfMemory: An earlier, deferred update could not be written.
     """
 
     def __init__(
@@ -135,16 +163,28 @@ class RowUpdate:
         self.new_bytes = 0
         self._slices = slices
         self._learning_rate = learning_rate
+        self._gradients = gradients
         self._writes: dict[RowPartition, dict[int, _Write]] = {}
-        alike: dict[tuple[int, float], list[RowGradients]] = {}
+        self.is_large = not fits_one_turn(sum([b.nbytes for one in gradients for b in one.rows]))
         for entry in gradients:
+            entry.partition.flush()
+
+    def compute(self) -> None:
+        """Compute the new records, on any thread. The event loop may read the rows meanwhile.
+
+        Raises:
+            NotFinite: A row would contain NaN or infinity.
+        """
+        self.new_bytes = 0
+        alike: dict[tuple[int, float], list[RowGradients]] = {}
+        for entry in self._gradients:
             self._writes[entry.partition] = {}
             alike.setdefault((entry.partition.n, entry.scale), []).append(entry)
         for (n, scale), entries in alike.items():
             tables = entries[0].partition.tables
             counters = len(tables)
             for index, spec in enumerate(tables):
-                blocks = [(entry.partition, entry.rows[index]) for entry in entries]
+                blocks = [(entry.partition, _total(entry.rows[index])) for entry in entries]
                 self._plan(spec, index, counters, blocks, n, scale)
                 counters += spec.admit_after > 1
 
@@ -220,7 +260,10 @@ class RowUpdate:
         return _select(write, kept)
 
     def reserve(self) -> None:
-        """Allocate memory for the new rows so that `apply` cannot fail, or raise `OutOfMemory`."""
+        """Allocate memory for the new rows so that `apply` cannot fail, or raise `OutOfMemory`.
+
+        A large update needs no reservation, because its chunks wait until there is memory for them.
+        """
         for partition, writes in self._writes.items():
             for index, write in writes.items():
                 partition.stores[index].reserve(int(np.count_nonzero(write.slots == MISSING)))
@@ -229,7 +272,11 @@ class RowUpdate:
         """Write the new records, and advance each partition's update count."""
         for partition, writes in self._writes.items():
             ordered = [writes[index] for index in range(len(writes))]
-            partition.apply([w.after for w in ordered], [(w.slots, w.before) for w in ordered])
+            after = [write.after for write in ordered]
+            if self.is_large:
+                partition.defer(after)
+            else:
+                partition.apply(after, [(write.slots, write.before) for write in ordered])
 
 
 def _select(write: _Write, which: Mask | Slots) -> _Write:

@@ -63,6 +63,8 @@ class ReplicaChecker:
 
 
 def _agree(one: RowPartition, other: RowPartition, n: int) -> bool:
+    one.flush()
+    other.flush()
     for store, (mine, theirs) in enumerate(zip(one.stores, other.stores, strict=True)):
         keys = np.union1d(mine.keys(), theirs.keys())
         both = [partition.read(store, keys, n) for partition in (one, other)]

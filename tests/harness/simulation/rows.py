@@ -92,7 +92,10 @@ def describe_rows(table: TableSpec) -> str:
 
 def draw_limits(rng: Random) -> tuple[tuple[str, int], ...]:
     """Sample most of `SMALL_LIMITS`."""
-    return tuple((n, rng.choice(sizes)) for n, sizes in SMALL_LIMITS.items() if rng.random() < 0.7)
+    limits = {n: rng.choice(sizes) for n, sizes in SMALL_LIMITS.items() if rng.random() < 0.7}
+    if request := limits.get("paramserver.client.rows.MAX_REQUEST_BYTES"):
+        limits["paramserver.shard.rows.partition.MAX_TURN_BYTES"] = request // 2
+    return tuple(limits.items())
 
 
 @contextlib.contextmanager

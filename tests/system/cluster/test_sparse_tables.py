@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import threading
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -17,8 +18,9 @@ from paramserver.client.connect import Client, open_client
 from paramserver.errors import NonFinite, NotReady, OutOfMemory, ShardFull, TableExists, UserError
 from paramserver.shard.replication import rows as replication_rows
 from paramserver.shard.replication.replicated_table import ReplicatedTable
-from paramserver.shard.rows import scan
+from paramserver.shard.rows import partition, scan, update
 from paramserver.shard.rows.partition import RowMemory
+from paramserver.shard.rows.store import RowStore
 from tests.harness.cluster import SECRET, Cluster, cluster, until
 from tests.system.cluster.test_replication import is_fully_replicated, start_shard
 
@@ -119,6 +121,51 @@ async def test_bsp_step_applies_the_mean_and_earlier_steps_stay_readable() -> No
             assert (await table.pull([1, 2, 3], step=step)).T.tolist() == [
                 [step, 2 * step, 2 * step]
             ]
+
+
+@pytest.mark.parametrize("microbatches", [None, 2])
+async def test_a_large_update_leaves_the_event_loop_free_to_answer_probes(
+    microbatches: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Count the rows that the primary and the backup add, merge or look up in each turn of the loop."""
+    chunk, ids, loop = 100, np.arange(5000), asyncio.get_running_loop()
+    monkeypatch.setattr(partition, "MAX_TURN_BYTES", chunk * RowStore(1).row_bytes)
+    monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 20_000)
+    turns, thread = list[int](), threading.current_thread()
+
+    def count(owner: object, name: str, rows: Callable[..., int]) -> None:
+        function = getattr(owner, name)
+
+        def counted(*arguments: Any) -> Any:
+            if threading.current_thread() is thread:
+                if not turns[-1]:
+                    loop.call_soon(turns.append, 0)
+                turns[-1] += rows(*arguments)
+            return function(*arguments)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    async with connected(shards=2, replicas=2, timeout=30.0) as (running, client):
+        table = await client.create_sparse_table(
+            "t", dim=1, slices=1, microbatches=microbatches, **SUMS
+        )
+        turns.append(0)
+        count(RowStore, "find", lambda _, keys: len(keys))
+        count(update, "add_blocks", lambda left, right: len(left.keys) + len(right.keys))
+        count(replication_rows, "merge_blocks", lambda all_: sum(len(b.keys) for b in all_[1:]))
+        ones = np.ones((len(ids), 1))
+        for step in range(2):
+            push = partial(table.push_microbatch, ids, ones, step=step)
+            await (
+                asyncio.gather(push(microbatch=0), push(microbatch=1))
+                if microbatches
+                else table.push(ids, ones)
+            )
+            assert (await table.pull(ids[::chunk]) == -1 - step).all()
+        await until(lambda: sum(turns) >= 4 * len(ids))  # two updates on two replicas
+        assert max(turns) <= 3 * chunk  # both shards and a pull share this loop
+        assert (await table.pull(ids) == -2).all()
+        assert stored_rows(running, "t") == len(ids)
 
 
 async def test_full_shard_refuses_new_rows_and_serves_the_rest() -> None:

@@ -29,6 +29,7 @@ def update(partition: RowPartition, ids: Any, values: Any = None) -> None:
     ids = np.asarray(ids, np.int64)
     block = coalesce(ids, -np.ones((len(ids), 1), np.float32) if values is None else values)
     planned = RowUpdate([RowGradients(partition, (block,), 1.0)], 1)
+    planned.compute()
     planned.reserve()
     planned.apply()
 
@@ -102,14 +103,18 @@ def test_growing_never_rehashes_the_whole_index_at_once(monkeypatch: pytest.Monk
     assert len(read(partition, np.arange(70_000))) == 60_000
 
 
+@pytest.mark.parametrize("deferred", [False, True])
 @pytest.mark.parametrize(("admit_after", "expire_after"), [(1, None), (3, None), (1, 4), (2, 6)])
 async def test_versions_snapshots_and_backups_match_a_dict(
     admit_after: int,
     expire_after: int | None,
+    deferred: bool,
     rng: np.random.Generator,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(scan, "CHUNK_BYTES", 200)
+    if deferred:
+        monkeypatch.setattr("paramserver.shard.rows.partition.MAX_TURN_BYTES", 100)
     primary, backup = (
         partition_of(admit_after=admit_after, expire_after=expire_after) for _ in "ab"
     )
@@ -118,7 +123,10 @@ async def test_versions_snapshots_and_backups_match_a_dict(
     for n in range(1, 120):
         ids = np.unique(rng.integers(2 * n, 2 * n + 90, 25)).tolist()
         update(primary, ids)
-        backup.redo(primary.log[-1].after or ())
+        assert bool(primary.unwritten) == deferred
+        (backup.defer if deferred else backup.redo)(primary.log[-1].after or ())
+        if n in (20, 30, 31):  # before the update's chunks are written
+            snapshots.append(primary.pin())
         for id_ in ids:
             seen[id_] = seen.get(id_, 0) + (id_ not in values)
             if id_ in values or seen[id_] == admit_after:
@@ -131,8 +139,6 @@ async def test_versions_snapshots_and_backups_match_a_dict(
             replica.trim(keep, 0)
             for at in range(max(n - keep, 0), n + 1):
                 assert read(replica, every, at) == versions[at]
-        if n in (20, 30, 31):
-            snapshots.append(primary.pin())
         while n == 70 and snapshots:
             assert await pinned(snapshots[-1]) == versions[snapshots[-1].n]
             snapshots.pop().release()
