@@ -21,6 +21,10 @@ SLOW_WORKERS = {"PYTHONPATH": os.pathsep.join([THROTTLE_PATH, str(ROOT)])}
 """Environment that throttles a run on any device."""
 THROTTLED_ENV = {**SLOW_WORKERS, "PARAMSERVER_DEVICE__SELECT": "numpy"}
 """Environment for a long run that a test only observes; it keeps CPU usage low."""
+SEPARATE_HOSTS = {
+    "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/harness/separate_hosts"), str(ROOT)])
+}
+"""Environment in which each peer of a local run counts as a host. It works with a `Hold`."""
 
 
 class Hold:

@@ -62,7 +62,7 @@ def peers(
 
 def status(peer: Running, path: str) -> tuple[int, Any]:
     """Request ``path`` from a peer's status server; return the HTTP status and the body."""
-    found = re.search(r"status page (http://[\d.:]+)/", peer.stderr)
+    found = re.search(r"status page:? (http://[\d.:]+)/", peer.stderr)
     assert found is not None
     with urllib.request.urlopen(found[1] + path, timeout=30) as response:
         body = response.read().decode()

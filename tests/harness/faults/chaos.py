@@ -161,6 +161,9 @@ def train(
     recipe: Annotated[str, typer.Option(help="Recipe to train.")] = "mnist",
     epochs: Annotated[int, typer.Option(min=1, help="Epochs per run.")] = 30,
     peers: Annotated[int, typer.Option(min=2, help="Number of peers.")] = 4,
+    separate_hosts: Annotated[
+        bool, typer.Option("--separate-hosts", help="Treat each peer as a host of its own.")
+    ] = False,
     seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -168,7 +171,7 @@ def train(
     from tests.harness.faults import training
 
     run_seed = _seed(seed)
-    run = training.Training(recipe, epochs, peers, consistency)
+    run = training.Training(recipe, epochs, peers, consistency, separate_hosts)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with TemporaryDirectory(prefix="training-") as directory:

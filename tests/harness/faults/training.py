@@ -2,7 +2,8 @@
 
 A fault-free baseline run comes first. Then the run is repeated while its peers are killed one at a
 time, each only when all slices are fully replicated. `paramserver train` replaces them, so no work may
-be lost.
+be lost. The baseline is always on one host, so a run on separate hosts also has to agree with the code
+that neither replays steps nor overlaps transfers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import dropwhile
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import ParamserverError
 from paramserver.peer.launch.local_runs import find_local_run
 from paramserver.training.events import EVENTS_FILE
-from tests.harness.process import ROOT, peers_of
+from tests.harness.process import ROOT, SEPARATE_HOSTS, peers_of
 
 REPLICAS = 2
 POLL_INTERVAL = 0.05
@@ -46,12 +47,13 @@ RULE_OF_THREE = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """A run of `paramserver train` on ``peers`` peers."""
+    """A run of `paramserver train` on ``peers`` peers, which may count as ``separate_hosts``."""
 
     recipe: str
     epochs: int
     peers: int
     consistency: str
+    separate_hosts: bool = False
 
     def command(self, output: Path) -> list[str]:
         """Return the command line; restarts are disabled, so losing a slice fails the run."""
@@ -87,6 +89,7 @@ class Outcome:
     """A run with kills, compared with the baseline run.
 
     Attributes:
+        hosts: The most hosts that have held replicas at one time.
         goodput: Throughput as a fraction of the baseline's.
         total_kills: Kills in this run and all earlier ones.
         bound: Upper bound on the fraction of kills that cause a failure, at 95% confidence.
@@ -94,6 +97,7 @@ class Outcome:
     """
 
     consistency: str
+    hosts: int
     kills: int
     examples: int
     repeated_examples: int
@@ -111,7 +115,9 @@ async def run_trial(
     training: Training, every: float, kills: int, rng: random.Random, directory: Path
 ) -> AsyncIterator[Outcome]:
     """Kill a peer every ``every`` seconds, repeating the run until ``kills`` kills are done."""
-    baseline = await _train(training, directory / "baseline", _no_faults)
+    baseline = await _train(
+        replace(training, separate_hosts=False), directory / "baseline", _no_faults
+    )
     if baseline.code:
         raise ParamserverError(f"the baseline run failed: {baseline.result['error']}")
     number = done = 0
@@ -122,6 +128,7 @@ async def run_trial(
         done += killer.kills
         outcome = Outcome(
             consistency=training.consistency,
+            hosts=killer.hosts,
             kills=killer.kills,
             examples=trained.result["examples"],
             repeated_examples=trained.result["repeated_examples"],
@@ -181,9 +188,10 @@ async def _no_faults(_launcher: int, _run: str) -> None:
 async def _train(training: Training, directory: Path, inject: Injector) -> Trained:
     """Run training to completion, with ``inject`` running from the first step on."""
     paths = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))
+    hosts = SEPARATE_HOSTS if training.separate_hosts else {}
     process = await asyncio.create_subprocess_exec(
         *training.command(directory),
-        env={**os.environ, "PYTHONPATH": paths},
+        env={**os.environ, "PYTHONPATH": paths, **hosts},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.DEVNULL,
@@ -250,7 +258,7 @@ class Killer:
         self._max_kills = max_kills
         self._rng = rng
         self._dead: set[PeerId] = set()
-        self.kills = 0
+        self.kills = self.hosts = 0
 
     def __repr__(self) -> str:
         return f"<Killer, {self.kills} of {self._max_kills} kills>"
@@ -279,5 +287,6 @@ class Killer:
         cluster_map = await client.cluster_map()
         chains = [chain for run in cluster_map.runs for chain in cluster_map.chains_of_run(run)]
         members = {one.id for chain in chains for one in chain.members}
+        self.hosts = max(self.hosts, len({one.host for chain in chains for one in chain.members}))
         replicated = all(one.joining is None and len(one.members) == REPLICAS for one in chains)
         return sorted(members) if replicated and not members & self._dead else []
