@@ -328,6 +328,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         chain_version: Newest chain version of the table that the worker knew after the last of
             `ranges` was applied.
         sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
+        host: The host part of the worker's address.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -357,6 +358,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     chain_version: int = 0
     sync: SyncProgress | None = None
     full_shard: str | None = None
+    host: str = ""
 
 
 @message(97)

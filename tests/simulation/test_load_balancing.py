@@ -219,6 +219,18 @@ def test_replacement_of_a_dead_worker_adds_no_microbatch(train: Train) -> None:
     train(observe, 1, 1, microbatches=2, elastic_microbatches=True)
 
 
+@pytest.mark.parametrize(("slowdowns", "expected"), [((1, 2), 32 / 22), ((1, 1, 5), 2.0)])
+def test_elastic_run_adapts_its_microbatches_to_unequal_hosts(
+    train: Train, slowdowns: tuple[float, ...], expected: float
+) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(3)
+        assert await run.speedup() == pytest.approx(expected, rel=0.05)
+        assert (len(run.notices()), run.notices("hint")) == (1, [])
+
+    train(observe, *slowdowns, microbatches=len(slowdowns), elastic_microbatches=True)
+
+
 def test_run_names_the_setting_that_would_help_unequal_workers(train: Train) -> None:
     async def observe(run: Experiment) -> None:
         await run.after_steps(20)

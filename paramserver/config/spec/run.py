@@ -152,8 +152,9 @@ class RunSpec(FrozenModel):
         table: The table that holds the weights.
         staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
         batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
-        elastic_microbatches: True if a BSP step may get more microbatches than the table specifies
-            when workers join. Only for models whose gradient does not depend on the split.
+        elastic_microbatches: True if a BSP step may get another number of microbatches than the table
+            specifies, when workers join or differ in speed. Only for models whose gradient does not
+            depend on the split.
         local_steps: The number of minibatches that one step or push covers.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only

@@ -6,6 +6,7 @@ identical jobs on machines of different speeds, the greedy choice is optimal (Gr
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from heapq import heapify, heapreplace
 from statistics import median_low
@@ -19,6 +20,10 @@ this many seconds.
 """
 FINE_MICROBATCHES_PER_WORKER = 8
 """With this many microbatches for each worker, shares can follow any speeds closely enough."""
+SPLIT_OVERHEAD = 0.05
+"""The fraction by which a step is assumed to get longer whenever a worker's share is split into twice
+as many microbatches. Small microbatches compute less efficiently than `Speed` predicts.
+"""
 
 
 class Shares(NamedTuple):
@@ -56,26 +61,33 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
     return equal if _is_close(equal.seconds, best.seconds) else best
 
 
-def suggest_microbatches(speeds: Sequence[Speed], examples: int, limit: int) -> tuple[int, float]:
-    """Return a number of microbatches that suits the workers' speeds, and the seconds of such a step.
+def suggest_microbatches(speeds: Sequence[Speed], examples: int, current: int, limit: int) -> int:
+    """Return a number of microbatches that suits the workers' speeds.
 
-    The candidates are the number that gives a typical worker one microbatch, the number that gives the
-    slowest worker one, and a fine division. The smallest that is about as good as any other wins,
-    because small microbatches compute less efficiently than `Speed` predicts. For example, speeds of
-    2:1 get 3 microbatches.
+    The candidates give one microbatch to each worker that is worth waiting for, to a typical worker, or
+    to the slowest worker, or they divide the step finely. The current number stays if it is about as
+    good as any of them, and otherwise the smallest such candidate wins. For example, speeds of 2:1 get
+    3 microbatches, and speeds of 5:5:1 get 2, which leaves out the slow worker.
 
     Args:
         speeds: The speed of each worker; at least one, and none with a compute time of 0.
         examples: Examples per step.
+        current: The number of microbatches that a step has now.
         limit: The most microbatches that a step can have.
     """
-    times = [speed.example for speed in speeds]
+
+    def seconds(count: int) -> float:
+        shares = balance(speeds, count, examples / count)
+        return shares.seconds * (1 + SPLIT_OVERHEAD * math.log2(max(shares.counts)))
+
+    times = sorted(speed.example for speed in speeds)
     fine = min(1 << (FINE_MICROBATCHES_PER_WORKER * len(speeds) - 1).bit_length(), limit)
-    units = median_low(times), max(times)
+    fastest = min(range(1, len(times) + 1), key=lambda count: times[count - 1] / count)
+    units = median_low(times), times[-1]
     coarse = [sum(round(min(unit / time, fine)) for time in times) for unit in units]
-    counts = sorted({min(count, fine) for count in (*coarse, fine)})
-    seconds = {count: balance(speeds, count, examples / count).seconds for count in counts}
-    return next(item for item in seconds.items() if _is_close(item[1], min(seconds.values())))
+    counts = sorted({min(count, fine) for count in (fastest, *coarse, fine)})
+    costs = {count: seconds(count) for count in (current, *counts)}
+    return next(count for count, cost in costs.items() if _is_close(cost, min(costs.values())))
 
 
 def _is_close(seconds: float, best: float) -> bool:

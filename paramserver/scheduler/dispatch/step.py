@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
 
-from paramserver.base import PeerId, Span, report_interval
+from paramserver.base import PeerId, Span, pluralize, report_interval
 from paramserver.config import Window
 from paramserver.errors import BadMessage
 from paramserver.scheduler.advice import microbatches_setting
@@ -205,12 +205,16 @@ class BspSteps:
             return
         current, grown = _shares(live, count, stride / count), _shares(live, more, stride / more)
         if grown.seconds <= current.seconds and _used(grown) > _used(current):
-            self.microbatches = more
-            message = (
-                f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
-                f"on; set {microbatches_setting(self.spec)} for bit-identical results"
-            )
-            workers.journal.record_microbatches(more, message, now)
+            self.set_microbatches(more, f"{len(live)} workers", workers.journal, now)
+
+    def set_microbatches(self, count: int, reason: str, journal: Journal, now: float) -> None:
+        """Give the steps that are not assigned yet `count` microbatches, and tell the user why."""
+        self.microbatches = count
+        message = (
+            f"{reason}: a step has {pluralize(count, 'microbatch', 'microbatches')} from step "
+            f"{self.horizon} on; set {microbatches_setting(self.spec)} for bit-identical results"
+        )
+        journal.record_microbatches(count, message, now)
 
     def has_work(self, peer: PeerId) -> bool:
         """Return True if a worker has microbatches in a step that is assigned but not finished."""

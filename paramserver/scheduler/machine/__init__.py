@@ -10,7 +10,7 @@ divided is in `paramserver.scheduler.dispatch`.
     run             the whole state of a run, and the transitions between its phases
     assignment      chooses a worker's next task, and takes tasks away from stragglers
     controls        an operator's changes: batch size, learning rate, disabled workers
-    hints           tells the user why the run is slower than it could be
+    review          adapts the microbatches to unequal workers, and says why a run is slow
     progress        the part of the state that a checkpoint stores
     report          builds the run's status document and the driver's directive
 """

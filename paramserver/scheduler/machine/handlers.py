@@ -8,7 +8,7 @@ from typing import assert_never
 from paramserver.base import PeerId
 from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, ShardFull, TryAgain, UserError
-from paramserver.scheduler.machine import assignment, controls, hints
+from paramserver.scheduler.machine import assignment, controls, review
 from paramserver.scheduler.machine.events import (
     Disconnected,
     EvalStatsReceived,
@@ -173,7 +173,7 @@ def _tick(run: Run, now: float) -> None:
         run.fail(error, TryAgain.exit_code, now)
     assignment.reassign(run, now)
     assignment.record_stragglers(run, now)
-    hints.record_hints(run, now)
+    review.review_speed(run, now)
 
 
 # Workers
@@ -250,7 +250,7 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
     if report.kind:
         run.kinds.add(report.kind)
     step = run.step.number if run.in_bsp else run.ranges.bound.floor
-    worker = Worker(peer, report.device, report.kind, now, now, run.seconds(now), step)
+    worker = Worker(peer, report.device, report.kind, now, now, run.seconds(now), step, report.host)
     run.workers.add(worker)
     if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
         reason = (

@@ -69,7 +69,9 @@ class Run:
         time: Time of the last event.
         initializer: The worker that creates the initial weights.
         needs_scheduling: Whether a task may have become available for an idle worker.
-        hints_due: Time of the next check for hints.
+        review_due: Time of the next review of the run's speed.
+        unsuited_reviews: Consecutive reviews that have found a better number of microbatches.
+        has_adapted: Whether a review has changed the number of microbatches in this attempt.
         solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
@@ -100,7 +102,9 @@ class Run:
     time: float = 0.0
     initializer: Peer | None = None
     needs_scheduling: bool = False
-    hints_due: float = 0.0
+    review_due: float = 0.0
+    unsuited_reviews: int = 0
+    has_adapted: bool = False
     solver_ended: bool = False
     stop_reason: str | None = None
     snapshot_step: int | None = None

@@ -176,6 +176,7 @@ class Worker:
         last_seen: Time of its last message.
         seconds_at_join: The run's training time when it joined.
         step: Its step as counted by the scheduler.
+        host: The host part of its address.
         disconnected_at: Time at which its connection closed, unless it has been seen since.
         suspected: Whether its slices have failed over, which suggests that it is dead.
         last_report: Number of its last report, for deduplication.
@@ -209,6 +210,7 @@ class Worker:
     last_seen: float
     seconds_at_join: float
     step: int
+    host: str = ""
     disconnected_at: float | None = None
     suspected: bool = False
     last_report: int = 0

@@ -114,6 +114,7 @@ class Reporter:
         fingerprint: The fingerprint of its dataset.
         pool: Connections to other peers.
         run_address: Returns the address of the scheduler's primary in the current cluster map.
+        host: The host part of the worker's address.
 
     Attributes:
         pending: The next report, which the worker fills in.
@@ -128,6 +129,7 @@ class Reporter:
     fingerprint: str
     pool: ConnectionPool
     run_address: Callable[[], str]
+    host: str = ""
 
     def __post_init__(self) -> None:
         self.pending = PendingReport()
@@ -175,6 +177,7 @@ class Reporter:
             reserve=reserve,
             number=self._reports,
             kind=self.kind,
+            host=self.host,
             **results,
         )
         self._unacked.append((report, body))

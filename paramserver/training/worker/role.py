@@ -271,7 +271,7 @@ class WorkerRole:
             while not self._leaving and not is_moved():
                 me = past.next_identity(peer.me)
                 reporter = self._reporter(me, peer, spec, fingerprint)
-                table = WorkerTable(run_router(peer, spec), me, peer.address.rpartition(":")[0])
+                table = WorkerTable(run_router(peer, spec), me, reporter.host)
                 try:
                     status = await self._train(
                         RunWorker(spec, reporter, table, compute, self._thread, blobs)
@@ -323,7 +323,8 @@ class WorkerRole:
 
     def _reporter(self, me: PeerId, peer: PeerContext, spec: RunSpec, fingerprint: str) -> Reporter:
         address = partial(peer.runs.address, spec.name)
-        return Reporter(spec, me, self.device, self._backend.kind, fingerprint, peer.pool, address)
+        kind, host = self._backend.kind, peer.address.rpartition(":")[0]
+        return Reporter(spec, me, self.device, kind, fingerprint, peer.pool, address, host)
 
     async def _train(self, worker: RunWorker) -> str:
         """Run a worker's training loop, and return the run's final status, or "left" if it left."""

@@ -46,6 +46,8 @@ LONG_EPOCHS = {"data.windows_per_epoch": 600_000}
 TRAFFIC_BATCH_SIZE = 96
 """The traffic does not depend on the batch, so its cases take a small one that 2 to 4 hosts divide."""
 TRAFFIC_PERIODS = Periods(warmup=Period(0.0, 3), window=Period(0.0, 8))
+HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
+"""The longer warm-up lets the scheduler adapt the microbatches to the hosts' speeds."""
 RUN_SECONDS = 0.005
 """How long a host at half speed runs between two pauses."""
 
@@ -104,7 +106,7 @@ def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
         *(
             Scenario(
                 f"traffic/{hosts}-hosts",
-                small_batch,
+                small_batch.with_keys({"train.microbatches": hosts}),
                 {DDP: 1 / 1.1, INT8: 3.0 if hosts == 2 else None},
                 buckets=(25,),
                 hosts=hosts,
@@ -131,7 +133,8 @@ async def _compare(
     settings: Settings, reporter: Reporter, scenario: Scenario, sides: Sequence[str]
 ) -> None:
     job = scenario.job.with_keys({**UNINTERRUPTED, "device.select": settings.device})
-    periods = (TRAFFIC_PERIODS if scenario.traffic else PERIODS).under(settings)
+    timed = HALF_SPEED_PERIODS if scenario.half_speed else PERIODS
+    periods = (TRAFFIC_PERIODS if scenario.traffic else timed).under(settings)
     links = equal_links(scenario.hosts, scenario.rate)
 
     async def one_host() -> Costs:

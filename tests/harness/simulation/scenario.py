@@ -337,7 +337,7 @@ def _with_solver(scenario: Scenario) -> Scenario:
 
 
 def _with_microbatches(scenario: Scenario, count: int, *, elastic: bool) -> Scenario:
-    """Start a BSP run with ``count`` microbatches, which grow with the workers if ``elastic``."""
+    """Start a BSP run with ``count`` microbatches, which adapt to the workers if ``elastic``."""
     table = scenario.spec.table.model_copy(update={"microbatches": count})
     update = {"table": table, "elastic_microbatches": elastic}
     return replace(scenario, spec=scenario.spec.model_copy(update=update))

@@ -106,9 +106,8 @@ class EmulatedDevice:
         step_starts: When the device first worked on each step, by the system's monotonic clock.
     """
 
-    device = kind = "emulated"
-
     def __init__(self, speed: float) -> None:
+        self.device = self.kind = f"emulated, speed {speed:g}"
         self._seconds_per_example = UNIT_SECONDS / UNIT_EXAMPLES / speed
         self._size = 0
         self.step_starts: dict[int, float] = {}

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 18, "bdb00e90ec058d8f90b664699356b62241a627a2333fa961c2aed80ef040dfd7"
+STATES = 19, "85f365f078cd7d53f6f9cbe5c4d739f72d7c01b25c41097127d1207b8d6a10fa"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -1,0 +1,176 @@
+"""Reviews of a run's speed: when it adapts its microbatches, and when it gives a hint."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.table import TableSpec
+from paramserver.monitor.events.progress import EventLines
+from paramserver.scheduler.machine.report import describe
+from paramserver.scheduler.machine.review import MIN_SECONDS, MIN_STEPS
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.messages import Speed, StepProgress, TimeBreakdown
+from paramserver.training.events import EventStream
+from tests.harness.runs import apply_event, metrics_of, plan_of, report, spec, start_run, tick
+
+BATCH = 1024
+
+
+def speeds_of(*alone: float) -> dict[PeerId, Speed]:
+    """Return the speeds of workers that would compute a whole minibatch in ``alone`` seconds."""
+    return {PeerId(f"w{index}", 1): Speed(time / BATCH) for index, time in enumerate(alone)}
+
+
+def started(workers: int, differ_in: str | None = None, **fields: Any) -> Run:
+    """Start a run with the default microbatches; ``differ_in`` is a field of the workers' reports."""
+    run = Run(spec(microbatches=workers, batch_size=BATCH, examples=10**6, **fields), 0.0)
+    for who in (everyone := speeds_of(*[1] * workers)):
+        apply_event(run, report(who, **({differ_in: who.name} if differ_in else {})), 0.0)
+    start_run(run, *everyone)
+    return run
+
+
+def train(run: Run, *alone: float, step: float, seconds: float, pause: float = 0.0) -> None:
+    """Train on.
+
+    Args:
+        run: The run.
+        alone: For each worker, the seconds in which it would compute a whole minibatch.
+        step: The seconds of a step.
+        seconds: For how long to train.
+        pause: The extra seconds of the third step.
+    """
+    speeds, now, end = speeds_of(*alone), run.time, run.time + seconds
+    while now < end:
+        number = run.step.number
+        now += step + pause * (number == 2)
+        for who, plan in [(who, plan_of(run, who)) for who in speeds]:
+            done = metrics_of(plan, number)
+            results = {
+                "microbatches": done,
+                "progress": StepProgress(number + 1, number + 1, plan.revision),
+                "seconds": TimeBreakdown(speeds[who].example * sum(x.examples for x in done)),
+            }
+            apply_event(run, report(who, speed=speeds[who], **(results if done else {})), now)
+        tick(run, now)
+        run.time = now
+
+
+def shown(run: Run) -> list[str]:
+    """Return the lines that the user has seen."""
+    lines = list[str]()
+    EventStream(EventLines(lines.append))(describe(run, run.time))
+    return lines
+
+
+def hints(
+    *alone: float, step: float, seconds: float = 100.0, pause: float = 0.0, **fields: Any
+) -> list[str]:
+    """Train with fixed microbatches, and return the hints."""
+    run = started(len(alone), "host", **fields)
+    train(run, *alone, step=step, seconds=seconds, pause=pause)
+    assert run.step.microbatches == len(alone), "a hint changes nothing"
+    return shown(run)
+
+
+def shares(run: Run) -> list[int]:
+    """Return each worker's number of microbatches in the last step that is assigned."""
+    ranges = run.step.assignments[-1].ranges
+    return [sum(map(len, ranges.get(who, ()))) for who in run.workers.active]
+
+
+@pytest.mark.parametrize("differ_in", ["host", "kind"])
+@pytest.mark.parametrize(
+    ("alone", "expected"),
+    [
+        ((1, 2), [2, 1]),
+        ((1, 1, 5), [1, 1, 0]),
+        ((1, 50), [1, 0]),
+        ((1, 1, 2), [2, 2, 1]),
+        ((*[1] * 15, 1.3), [*[1] * 15, 0]),
+    ],
+)
+def test_elastic_run_adapts_its_microbatches_to_unequal_workers_once(
+    alone: tuple[float, ...], expected: list[int], differ_in: str
+) -> None:
+    run = started(len(alone), differ_in, elastic_microbatches=True)
+    train(run, *alone, step=0.5, seconds=30)
+    assert shares(run) == expected
+    (line,) = shown(run)
+    assert f"speeds: a step has {sum(expected)} microbatch" in line
+
+
+@pytest.mark.parametrize(
+    ("alone", "differ_in"),
+    [((1, 2), None), ((1, 1.3), "host"), ((0.01, 0.02), "host")],
+    ids=["equal devices on one host", "noise", "short steps"],
+)
+def test_elastic_run_keeps_its_microbatches(
+    alone: tuple[float, ...], differ_in: str | None
+) -> None:
+    run = started(2, differ_in, elastic_microbatches=True)
+    train(run, *alone, step=0.5, seconds=30)
+    assert run.step.microbatches == 2
+
+
+def test_failure_among_equal_workers_does_not_change_the_microbatches() -> None:
+    run = started(3, "host", elastic_microbatches=True)
+    run.evict(PeerId("w2", 1), "gone", 0.0)
+    train(run, 1, 1.05, step=0.5, seconds=30)
+    assert run.step.microbatches == 3
+
+
+def test_microbatches_ignore_a_short_disturbance_and_follow_a_lasting_change_both_ways() -> None:
+    run = started(2, "host", elastic_microbatches=True)
+    for slowdown, seconds, expected in [(1, 50, 2), (2, 8, 2), (1, 8, 2), (2, 20, 3), (1, 20, 2)]:
+        train(run, 1, slowdown, step=0.5, seconds=seconds)
+        assert run.step.microbatches == expected
+    assert shares(run) == [1, 1]
+
+
+def test_run_that_has_adapted_still_says_that_one_host_would_be_faster() -> None:
+    run = started(2, "host", elastic_microbatches=True)
+    train(run, 1, 2, step=1.5, seconds=100)
+    _, hint = shown(run)
+    assert hint.startswith("the host of w0 would finish this run sooner alone")
+
+
+@pytest.mark.parametrize(("alone", "count", "gain"), [((1, 2), 3, 33), ((1, 1, 5), 2, 25)])
+def test_unequal_workers_are_told_a_number_of_microbatches_once(
+    alone: tuple[float, ...], count: int, gain: int
+) -> None:
+    assert hints(*alone, step=0.7) == [
+        f"the workers' speeds differ: train.microbatches = {count} would shorten a step by up to "
+        f"{gain} %"
+    ]
+
+
+def test_noise_short_microbatches_and_first_steps_say_nothing_about_microbatches() -> None:
+    assert not hints(1, 1.1, step=0.6, seconds=20)
+    assert not hints(0.01, 0.02, step=0.5, seconds=20)
+    assert not hints(1, 2, step=1, seconds=MIN_STEPS - 1)
+
+
+def test_run_that_is_slower_than_one_host_says_so_once_with_both_figures() -> None:
+    assert hints(1.05, 0.998, step=1.434) == [
+        "the host of w1 would finish this run sooner alone: about 1,024 examples/s, against 714 "
+        "with 2 workers"
+    ]
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        {"step": 0.55},
+        {"step": 1.1},
+        {"step": 3.0, "seconds": MIN_SECONDS - 5},
+        {"step": 0.55, "pause": 80.0, "seconds": 200},
+        {"step": 1.5, "table": TableSpec(size=10**8, consistency="bsp", microbatches=2)},
+    ],
+    ids=["healthy", "about equal", "short", "paused once", "costly update"],
+)
+def test_run_is_not_compared_with_one_host_without_clear_evidence(run: dict[str, Any]) -> None:
+    assert not hints(1, 1, **run)
