@@ -31,7 +31,10 @@ Label = Annotated[
 ShowProgress = Annotated[
     ProgressMode, typer.Option(help="auto: a live display in a terminal, otherwise plain lines.")
 ]
-PEERS_HELP = "Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2."
+PEERS_HELP = (
+    "Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2, but a local "
+    "`train` chooses the number for its model."
+)
 DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name."
 
 

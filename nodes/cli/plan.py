@@ -147,6 +147,6 @@ def _counted(peers: int | None, workers: int | None, shards: int | None) -> Clus
 def _configured(recipe: Recipe) -> Cluster:
     """Return the cluster that the recipe configures, or a cluster of `DEFAULT_PEERS` peers."""
     cluster = recipe.cluster
-    if cluster.dedicated or "peers" in cluster.model_fields_set:
+    if cluster.has_counts:
         return Cluster(cluster.worker_count, cluster.shard_count, 1, not cluster.dedicated)
     return Cluster(DEFAULT_PEERS, DEFAULT_PEERS, 1, colocated=True)

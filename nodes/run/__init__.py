@@ -46,7 +46,13 @@ if TYPE_CHECKING:
         non_default_keys,
         resume_options,
     )
-    from nodes.run.peers import check_reserved_gpus, peer_config, plan_peers, with_peer_per_gpu
+    from nodes.run.peers import (
+        check_reserved_gpus,
+        peer_config,
+        plan_peers,
+        with_peer_per_gpu,
+        with_peers,
+    )
     from nodes.run.progress_bar import REDRAW_INTERVAL, Progress, show_transfer
     from nodes.run.remote_output import RemoteOutput, open_run, upload_run
     from nodes.run.resume import (

@@ -113,10 +113,14 @@ def with_peer_per_gpu(settings: Settings) -> Settings:
     if not selects_all(settings.device.select) or settings.launch.on != "local":
         return settings
     found = select_all(settings.device.target_cpu, echo)
-    counted = settings.cluster.dedicated or "peers" in settings.cluster.model_fields_set
-    if counted or (len(found) == 1 and found[0].type != "gpu"):
+    if settings.cluster.has_counts or (len(found) == 1 and found[0].type != "gpu"):
         return settings
-    cluster = settings.cluster.model_copy(update={"peers": len(found)})
+    return with_peers(settings, len(found))
+
+
+def with_peers(settings: Settings, count: int) -> Settings:
+    """Return the settings with ``count`` peers, which then counts as set explicitly."""
+    cluster = settings.cluster.model_copy(update={"peers": count})
     return settings.model_copy(update={"cluster": cluster})
 
 

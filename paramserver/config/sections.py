@@ -203,7 +203,10 @@ class ClusterConfig(Section):
     Attributes:
         name: The cluster's name; peers and clients must agree on it.
         peers: The number of peers to start, each both a shard and a worker. A script's peer is two
-            processes. Defaults to 2 unless ``workers`` is given.
+            processes. Unless ``workers`` is given, a local run of a recipe chooses the number that
+            suits its model and the machine, and any other run starts 2.
+        min_auto_peers: The fewest peers that a local run of a recipe chooses for itself. With 2, it
+            trains on when a peer dies, instead of restarting from a checkpoint.
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
@@ -257,6 +260,7 @@ class ClusterConfig(Section):
 
     name: Label = "local"
     peers: Annotated[int, Field(gt=0, le=1024)] | None = None
+    min_auto_peers: Annotated[int, Field(gt=0, le=1024)] = 1
     shards: Annotated[int, Field(gt=0, le=1024)] | None = None
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
     replicas: PositiveInt = 2
@@ -330,6 +334,11 @@ class ClusterConfig(Section):
     def dedicated(self) -> bool:
         """True if the local cluster has separate shard and worker processes."""
         return self.peers is None
+
+    @property
+    def has_counts(self) -> bool:
+        """True if the number of peers or of workers was set explicitly."""
+        return self.dedicated or "peers" in self.model_fields_set
 
     @property
     def shard_count(self) -> int:

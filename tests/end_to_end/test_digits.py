@@ -18,7 +18,7 @@ from sklearn.datasets import load_digits
 import nodes
 from nodes.builtin.models.file import write_model
 from tests.harness.command import run_in_process
-from tests.harness.process import environment, run
+from tests.harness.process import CHOSEN_PEERS, environment, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -27,7 +27,8 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 def training(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, CompletedProcess[str]]:
     """The working directory and the outcome of a short run with the default topology."""
     directory = tmp_path_factory.mktemp("trained")
-    done = run("paramserver", "train", "digits", "--json", "--epochs", "8", cwd=directory)
+    arguments = "train", "digits", "--json", "--epochs", "8"
+    done = run("paramserver", *arguments, cwd=directory, **CHOSEN_PEERS)
     assert done.returncode == 0, done.stderr
     return directory, done
 
@@ -201,12 +202,13 @@ def test_training_writes_model_and_logs(
     assert result["status"] == "done"
     assert result["accuracy"] > 0.9
     assert result["examples"] == 8 * 1438
-    assert result["peers"] == 2
+    assert result["peers"] == 1
+    assert "using 1 local peer for this model" in done.stderr
     assert result["device"]
-    assert (result["pushes"]["applied"], result["pushes"]["rejected"]) == (2 * result["steps"], 0)
+    assert (result["pushes"]["applied"], result["pushes"]["rejected"]) == (result["steps"], 0)
     output = directory / result["output"]
     assert json.loads((output / "result.json").read_text()) == result
-    assert {path.name for path in output.glob("*.log")} == {"peer-0.log", "peer-1.log"}
+    assert {path.name for path in output.glob("*.log")} == {"peer-0.log"}
     tensors = load_file(output / "model.safetensors")
     assert tensors["layers.0.weight"].shape == (64, 64)
     assert "device: 0:" in done.stderr

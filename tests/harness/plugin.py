@@ -84,6 +84,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["PARAMSERVER_DEVICE__TUNE"] = "false"
     # Spread their tiny models over all shards, as large ones are.
     os.environ["PARAMSERVER_CLUSTER__MIN_SLICE_BYTES"] = "4096"
+    # Such models would get one peer, which would leave replication and failover untested.
+    os.environ["PARAMSERVER_CLUSTER__MIN_AUTO_PEERS"] = "2"
 
 
 def pytest_configure_node(node: Any) -> None:

@@ -25,6 +25,8 @@ SEPARATE_HOSTS = {
     "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/harness/separate_hosts"), str(ROOT)])
 }
 """Environment in which each peer of a local run counts as a host. It works with a `Hold`."""
+CHOSEN_PEERS = {"PARAMSERVER_CLUSTER__MIN_AUTO_PEERS": ""}
+"""Environment in which a run chooses its peers as a user's does, instead of taking at least two."""
 
 
 class Hold:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,7 @@ from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.data.schema import Schema
+from nodes.builtin.driver.peer_count import choose_peers
 from nodes.builtin.driver.resume import check_same_data, resume_plan, stored_recipe, tabular_schema
 from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.builtin.driver.task import RecipeTask
@@ -27,6 +29,7 @@ from nodes.run import (
     describe_changes,
     plan_peers,
     with_peer_per_gpu,
+    with_peers,
 )
 from paramserver.base import echo, pluralize, run_loop, write_atomic
 from paramserver.checkpoint import Checkpoint
@@ -36,10 +39,11 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.training import EventStream, Plan
-from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.device.selection import select_device, select_gpus
 
 if TYPE_CHECKING:
     from paramserver.monitor import RunPage
+    from paramserver_kernels.engine.device_info import DeviceInfo
 
 
 def _publish(dataset: Dataset, location: str | None) -> None:
@@ -74,7 +78,7 @@ class TrainingSession(Session[RecipeTask]):
         schema: Schema | None = None,
         *,
         dataset: Dataset | None = None,
-        slot: int = 0,
+        slot: int | None = None,
     ) -> None:
         """Connect to the launcher, select the device and load the data. Blocks.
 
@@ -82,7 +86,8 @@ class TrainingSession(Session[RecipeTask]):
             recipe: What to train.
             schema: Column and class names, if the data file does not contain them.
             dataset: The recipe's data, if the caller has already loaded it.
-            slot: This run's index among several on this machine; see `plan_peers`.
+            slot: This run's index among several of equal size on this machine; see `plan_peers`. If
+                None, the run has the machine to itself, and may choose its number of peers.
 
         Raises:
             UserError: The data or the model is invalid.
@@ -91,16 +96,34 @@ class TrainingSession(Session[RecipeTask]):
         """
         self._track(recipe.tracking, recipe.dump_for_model())
         # First: a cluster manager may be unreachable, and local peers are slow to import.
-        if not self._joins(recipe):
-            recipe = with_peer_per_gpu(recipe)
-            self._connect(plan_peers(recipe, self.result.run, self.directory, slot))
-        local = self._launched is not None and recipe.launch.on == "local"
-        plan = self._build_plan(recipe, schema, dataset, local=local)
+        launches = not self._joins(recipe)
+        local = launches and recipe.launch.on == "local"
+        given = recipe = with_peer_per_gpu(recipe) if launches else recipe
+        counted = recipe.cluster.has_counts or recipe.cluster.max_workers is not None
+        chooses = local and slot is None and not counted
+        if chooses and self._checkpoint is not None:  # more workers could mean more microbatches
+            stored = stored_recipe(self._checkpoint).cluster
+            recipe, chooses = with_peers(recipe, stored.worker_count), False
+        elif chooses:  # a guess that is right for small models, for which startup matters most
+            recipe = with_peers(recipe, recipe.cluster.min_auto_peers)
+        if launches:
+            self._connect(plan_peers(recipe, self.result.run, self.directory, slot or 0))
+        device = recipe.device
+        info = select_device(device.select, device.target_cpu, echo) if local else None
+        task = self._load_task(recipe, schema, dataset)
+        if chooses:
+            task.recipe = recipe = self._with_chosen_peers(task)
+        plan = self._build_plan(task, info)
+        if chooses:
+            echo(
+                f"using {pluralize(recipe.cluster.worker_count, 'local peer')} for this model on "
+                "this machine; --peers N sets another number"
+            )
         if not local:
             _publish(plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
-            self._write_recipe(recipe)
+            self._write_recipe(given)
         if self._remote is not None:
             self._remote.link_saved_data(getattr(recipe.data, key) for key in SOURCE_KEYS)
         if self._launched is None:
@@ -132,7 +155,7 @@ class TrainingSession(Session[RecipeTask]):
         if recipe.tracking != TrackingConfig():
             raise UserError("tracking: a detached run cannot write to your trackers: unset it")
         run_loop(require_storage(recipe, self._join))
-        plan = self._build_plan(recipe, None, None, local=False)
+        plan = self._build_plan(self._load_task(recipe, None, None), None)
         plan.spec(workers=1, min_workers=1, min_shards=1)  # reports mistakes here, not on a shard
         _publish(plan.task.dataset, recipe.cluster.shared_cache)
         run_loop(submit_detached(plan, self._join))
@@ -151,18 +174,33 @@ class TrainingSession(Session[RecipeTask]):
             return
         write_atomic(path, recipe_file(recipe, self.result.run))
 
-    def _build_plan(
-        self, recipe: Recipe, schema: Schema | None, dataset: Dataset | None, *, local: bool
-    ) -> Plan[RecipeTask]:
-        """Select the device, load the data and the checkpoint, and print a summary of them."""
-        result, checkpoint = self.result, self._checkpoint
-        device = recipe.device
-        info = select_device(device.select, device.target_cpu, echo) if local else None
+    def _load_task(
+        self, recipe: Recipe, schema: Schema | None, dataset: Dataset | None
+    ) -> RecipeTask:
+        """Load the data unless ``dataset`` is given, and build the model for it."""
         if dataset is None:
-            dataset = load_dataset(recipe.data, _base_schema(recipe, checkpoint))
-        if schema is not None:
-            dataset = replace(dataset, schema=schema)
-        task = RecipeTask(recipe, dataset)
+            dataset = load_dataset(recipe.data, _base_schema(recipe, self._checkpoint))
+        return RecipeTask(recipe, dataset if schema is None else replace(dataset, schema=schema))
+
+    def _with_chosen_peers(self, task: RecipeTask) -> Recipe:
+        """Return the task's recipe with as many peers as pay for its model, and create those peers."""
+        recipe, device = task.recipe, task.recipe.device
+        gpus = select_gpus(device.select, device.target_cpu, echo)
+        count = choose_peers(task, len(os.sched_getaffinity(0)), len(gpus))
+        if count > recipe.cluster.min_auto_peers:
+            assert self._launched is not None
+            self._launched.launcher.stop()  # a process gets its share of the cores when it starts
+            recipe = with_peers(recipe, count)
+            self._connect(plan_peers(recipe, self.result.run, self.directory))
+        return recipe
+
+    def _build_plan(self, task: RecipeTask, info: DeviceInfo | None) -> Plan[RecipeTask]:
+        """Check the task against its data and the checkpoint, and print a summary of them.
+
+        ``info`` is the device of the peers if they are local, and otherwise None.
+        """
+        result, checkpoint = self.result, self._checkpoint
+        recipe, dataset, local = task.recipe, task.dataset, info is not None
         pretraining, model = task.pretraining, task.model
         for key in ("patience", "restore_best"):
             if getattr(recipe.early_stopping, key) and not len(dataset.validation):

@@ -56,7 +56,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 SUITE = Suite(
     "start",
-    "time to the first step of `paramserver train digits` with two peers, vs. a fixed budget",
+    "time to the first step of `paramserver train digits`, vs. a fixed budget",
     ("cold: empty kernel caches; warm: caches populated by an earlier run",),
     run,
 )

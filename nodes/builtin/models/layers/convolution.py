@@ -52,6 +52,12 @@ class _Convolution(BaseLayer):
         weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
         return weight, Weight("bias", (self.filters,))
 
+    @property
+    def multiply_adds(self) -> int:
+        """One multiply-add for each weight and output pixel."""
+        _, height, width = self.outputs
+        return self.weights[0].size * height * width
+
 
 @dataclass(frozen=True)
 class Conv2d(_Convolution):

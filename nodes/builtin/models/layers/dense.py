@@ -55,6 +55,11 @@ class Dense(BaseLayer):
         weight = Weight("weight", (self.width, self.units), fans=(self.width, self.units))
         return weight, Weight("bias", (self.units,))
 
+    @property
+    def multiply_adds(self) -> int:
+        """One multiply-add for each pair of an input and a unit."""
+        return math.prod(self.inputs) * self.units
+
     def saved_size(self, rows: int) -> int:
         """Return the size of the rescaled weight matrix, which is saved only with `max_norm`."""
         return self.width * self.units if self.max_norm is not None else 0

@@ -131,6 +131,16 @@ class BaseLayer(ABC):
         """The layer's parameter tensors."""
         return ()
 
+    @property
+    def multiply_adds(self) -> int:
+        """The multiply-adds in the matrix products of one example's forward pass."""
+        return 0
+
+    @property
+    def serial_steps(self) -> int:
+        """The number of parts of a pass that must run one after another, such as time steps."""
+        return 1
+
     def saved_size(self, rows: int) -> int:
         """Return the number of elements saved for the backward pass, for `rows` examples."""
         return 0

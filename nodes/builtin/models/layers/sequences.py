@@ -104,6 +104,16 @@ class _Recurrence(BaseLayer):
         """The output shape, [steps, units]: the hidden state after each time step."""
         return self.steps, self.units
 
+    @property
+    def multiply_adds(self) -> int:
+        """One multiply-add for each weight and time step."""
+        return self.steps * sum(weight.size for weight in self.weights)
+
+    @property
+    def serial_steps(self) -> int:
+        """The number of time steps."""
+        return self.steps
+
 
 @dataclass(frozen=True)
 class Lstm(_Recurrence):
@@ -254,6 +264,11 @@ class Attention(BaseLayer):
     def outputs(self) -> Shape:
         """The output shape, [steps, units]."""
         return self.steps, self.units
+
+    @property
+    def multiply_adds(self) -> int:
+        """The multiply-adds of the scores, and of the weighted sum of the values."""
+        return 2 * self.steps**2 * self.units
 
     def saved_size(self, rows: int) -> int:
         """Return the size of the saved log-sum-exp of each query's attention scores."""

@@ -25,6 +25,16 @@ class Wrapper(BaseLayer):
         for name in _TRAITS:
             object.__setattr__(self, name, getattr(self.layer, name))
 
+    @property
+    def multiply_adds(self) -> int:
+        """The wrapped layer's multiply-adds."""
+        return self.layer.multiply_adds
+
+    @property
+    def serial_steps(self) -> int:
+        """The wrapped layer's serial steps."""
+        return self.layer.serial_steps
+
 
 @dataclass(frozen=True)
 class TimeDistributed(Wrapper):
@@ -44,6 +54,11 @@ class TimeDistributed(Wrapper):
     def weights(self) -> tuple[Weight, ...]:
         """The layer's weights, which all steps share."""
         return self.layer.weights
+
+    @property
+    def multiply_adds(self) -> int:
+        """The wrapped layer's multiply-adds in all time steps."""
+        return self.steps * self.layer.multiply_adds
 
     def saved_size(self, rows: int) -> int:
         """Return the number of elements that the wrapped layer saves for all time steps."""

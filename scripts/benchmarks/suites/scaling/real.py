@@ -1,4 +1,4 @@
-"""Scaling with real compute: `paramserver train` with two peers against one."""
+"""Scaling with real compute: `paramserver train` with its default peers and with two, against one."""
 
 from __future__ import annotations
 
@@ -14,14 +14,21 @@ from scripts.benchmarks.suites.jobs import Job, prepare_jobs
 from scripts.benchmarks.suites.steady_run import PERIODS, SteadyRun
 
 ROUNDS = 3
-ONE_CORE = "1 core"
+ONE_CORE, ONE_PEER = "1 core", "--peers 1"
 
-MNIST_DEFAULT = Case("default/mnist", "examples/s", 1.0, target=1.0)
+MNIST_DEFAULT = Case("default/mnist", "examples/s", 1.0, target=0.97)
+MNIST_TWO = Case("two-peers/mnist", "examples/s", 1.0)
+LENET_DEFAULT = Case("default/lenet", "examples/s", 1.0, target=0.97)
+TRANSFORMER_DEFAULT = Case("default/transformer", "examples/s", 1.0, target=0.97)
 MNIST_STRONG = Case("global-batch/mnist", "examples/s", 1.0, target=1.35)
 LENET_STRONG = Case("global-batch/lenet", "examples/s", 1.0, target=1.35)
 LENET_WEAK = Case("worker-batch/lenet", "examples/s", 1.0, target=1.7)
 TRANSFORMER_WEAK = Case("worker-batch/transformer", "examples/s", 1.0, target=1.7)
-CASES = (MNIST_DEFAULT, MNIST_STRONG, LENET_STRONG, LENET_WEAK, TRANSFORMER_WEAK)
+CASES = (
+    *(MNIST_DEFAULT, MNIST_TWO, MNIST_STRONG),
+    *(LENET_DEFAULT, LENET_STRONG, LENET_WEAK),
+    *(TRANSFORMER_DEFAULT, TRANSFORMER_WEAK),
+)
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -33,6 +40,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note("real compute is skipped: it needs two cores")
         return
     reporter.note("default: the recipe as it is, vs. --peers 1 on the same two cores")
+    reporter.note("two-peers: the same with --peers 2")
     reporter.note("global-batch: two peers on two cores split the recipe's batch, vs. one on one")
     reporter.note("worker-batch: the same, but each peer computes a whole batch of the recipe")
     reporter.note(f"these runs are {PERIODS.under(settings)}")
@@ -45,22 +53,36 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
         # The recipe's rate diverges at twice its batch size. The rate does not affect the speed.
         lenet = lenet.with_keys({"train.learning_rate": 0.01})
-        default, lenet_alone = on_cores(2, mnist), on_cores(1, _one_peer(lenet))
+
+        def default(case: Case, job: Job) -> Pairing:
+            return Pairing(case, on_cores(2, job), ONE_PEER, on_cores(2, _with_peers(1, job)))
+
+        def two_peers(job: Job) -> SteadyRun:
+            return on_cores(2, _with_peers(2, job))
+
+        def one_core(job: Job) -> SteadyRun:  # one peer is fastest with an unsplit batch
+            return on_cores(1, _with_peers(1, job).with_keys({"train.microbatches": 1}))
+
+        mnist_one, mnist_two = on_cores(2, _with_peers(1, mnist)), two_peers(mnist)
+        lenet_alone = one_core(lenet)
         groups = (
             (
-                Pairing(MNIST_DEFAULT, default, "--peers 1", on_cores(2, _one_peer(mnist))),
-                Pairing(MNIST_STRONG, default, ONE_CORE, on_cores(1, _one_peer(mnist))),
+                Pairing(MNIST_DEFAULT, on_cores(2, mnist), ONE_PEER, mnist_one),
+                Pairing(MNIST_TWO, mnist_two, ONE_PEER, mnist_one),
+                Pairing(MNIST_STRONG, mnist_two, ONE_CORE, one_core(mnist)),
             ),
             (
-                Pairing(LENET_STRONG, on_cores(2, lenet), ONE_CORE, lenet_alone),
-                Pairing(LENET_WEAK, on_cores(2, _double_batch(lenet)), ONE_CORE, lenet_alone),
+                default(LENET_DEFAULT, lenet),
+                Pairing(LENET_STRONG, two_peers(lenet), ONE_CORE, lenet_alone),
+                Pairing(LENET_WEAK, two_peers(_double_batch(lenet)), ONE_CORE, lenet_alone),
             ),
             (
+                default(TRANSFORMER_DEFAULT, transformer),
                 Pairing(
                     TRANSFORMER_WEAK,
-                    on_cores(2, _double_batch(transformer)),
+                    two_peers(_double_batch(transformer)),
                     ONE_CORE,
-                    on_cores(1, _one_peer(transformer)),
+                    one_core(transformer),
                 ),
             ),
         )
@@ -71,9 +93,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             )
 
 
-def _one_peer(job: Job) -> Job:
-    """Return the job on one peer, which is fastest with an unsplit batch."""
-    return job.with_keys({"cluster.peers": 1, "train.microbatches": 1})
+def _with_peers(count: int, job: Job) -> Job:
+    return job.with_keys({"cluster.peers": count})
 
 
 def _double_batch(job: Job) -> Job:
