@@ -143,9 +143,11 @@ class BspSteps:
         if pace is not None and pace.speed is not None and pace.speed.step > 0:
             seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
             # Doubling from the start limits the steps that are assigned by the first estimates.
-            ahead = int(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
+            ahead = round(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
         needed = self.number + 1 if self.spec.uses_solver else current + 2
-        if before >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
+        # The margin is rounded up, because a worker must know its next step when it pushes. Between
+        # hosts, the push takes most of a step, and the rest may be shorter than a report interval.
+        if before >= needed + ahead - ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
         target = needed + (0 if self.spec.uses_solver else ahead)
         target = min(target, self.spec.max_steps or target)

@@ -139,7 +139,9 @@ def test_solver_gets_one_step_at_a_time() -> None:
         assert run.step.horizon == step + 1
 
 
-@pytest.mark.parametrize(("seconds", "ahead"), [(1e-6, MAX_LOOKAHEAD), (0.011, 54), (5.0, 0)])
+@pytest.mark.parametrize(
+    ("seconds", "ahead"), [(1e-6, MAX_LOOKAHEAD), (0.012, 50), (0.55, 1), (1.0, 1), (5.0, 0)]
+)
 def test_lookahead_is_bounded_in_time_and_in_steps(seconds: float, ahead: int) -> None:
     run = started(A, microbatches=1, examples=10**6)
     train(run, Speed(0.001, 0.0, seconds), rounds=10)
