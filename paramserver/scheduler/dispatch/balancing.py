@@ -18,6 +18,11 @@ TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
 """Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
 this many seconds.
 """
+TRANSFER_NOISE = 4
+"""Transfer times within this factor of the shortest count as equal to it.
+
+A push also waits for other hosts, so the times of workers on equal links differ by that much.
+"""
 FINE_MICROBATCHES_PER_WORKER = 8
 """With this many microbatches for each worker, shares can follow any speeds closely enough."""
 SPLIT_OVERHEAD = 0.05
@@ -41,7 +46,11 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
         microbatches: The number of microbatches to divide.
         examples: Examples per microbatch.
     """
-    workers = len(speeds)
+    workers, shortest = len(speeds), min([speed.transfer for speed in speeds])
+    speeds = [
+        s._replace(transfer=shortest) if shortest < s.transfer <= TRANSFER_NOISE * shortest else s
+        for s in speeds
+    ]
     each, rest = divmod(microbatches, workers)
     larger, smaller = [each + 1] * rest, [each] * (workers - rest)
     counts = smaller + larger if each else larger + smaller

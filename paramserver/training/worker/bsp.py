@@ -568,7 +568,9 @@ class BspTrainer(Trainer):
         network = max(now - started - compute - outcome.held, 0.0)
         waiting = max(now - started - compute - network, 0.0)
         pending.record_time(compute=compute, network=network, waiting=waiting)
-        self._meter.record_transfer(network / (len(sums) + (into is not None)), now)
+        # The time behind the computation counts too, or a calibrating worker's link would seem slower.
+        transfer = max(now - started - outcome.held, 0.0) / (len(sums) + (into is not None))
+        self._meter.record_transfer(transfer, now)
         if into is not None and into.is_at_step(step + 1):
             self.prefetcher.swap(step + 1)
         elif into is not None:
