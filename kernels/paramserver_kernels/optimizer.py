@@ -133,7 +133,8 @@ class OptimizerRunner:
                     or not array.flags.c_contiguous
                 ):
                     self._check(update)
-            if len(update.state) != self._states or update.step < 1 or update.addend is not None:
+            has_extras = update.addend is not None or update.old_state
+            if len(update.state) != self._states or update.step < 1 or has_extras:
                 self._check(update)
             total += size
             if (spec := update.spec) is None:
@@ -175,12 +176,12 @@ class OptimizerRunner:
     def _check(self, update: Update) -> None:
         """Raise KernelError if an update has invalid arrays or an invalid step number."""
         size, state = update.weights.size, update.state
-        if len(state) != self._states:
+        if len(state) != self._states or len(update.old_state) not in (0, self._states):
             raise KernelError(
                 f"optimizer {self.spec.name} needs {self._states} state arrays, got {len(state)}"
             )
-        addends = () if update.addend is None else (update.addend,)
-        for array in (update.weights, update.out, update.gradient, *addends, *state):
+        extras = update.old_state if update.addend is None else (update.addend, *update.old_state)
+        for array in (update.weights, update.out, update.gradient, *extras, *state):
             if array.size != size or array.dtype != _FLOAT32 or not array.flags.c_contiguous:
                 raise KernelError(
                     f"optimizer {self.spec.name} needs contiguous float32 arrays of equal size "

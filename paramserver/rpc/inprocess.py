@@ -25,7 +25,7 @@ from paramserver.rpc.requests import (
     Request,
     Response,
     byte_view,
-    copy_bytes,
+    fill,
     from_failure,
 )
 from paramserver.rpc.wire.handshake import Identity
@@ -89,6 +89,7 @@ class LoopbackChannel:
             await asyncio.sleep(0)
             if message.lends_body and len(body) == 1:
                 buffer = UnpooledBody(byte_view(body[0]))
+                buffer.is_borrowed = True
             else:
                 buffer = await self._copy(body, timeout)
         if self.closed:
@@ -138,10 +139,7 @@ class LoopbackChannel:
             (acquired,) = buffers
         # The budget tracks one waiter per quota, so wake the others to queue up again.
         self._memory_freed.notify()
-        start = 0
-        for piece in pieces:
-            copy_bytes(acquired.view[start : start + len(piece)], piece)
-            start += len(piece)
+        fill(acquired.views, pieces)
         return acquired
 
     def _respond(self, number: int, response: Response) -> None:
@@ -152,7 +150,7 @@ class LoopbackChannel:
                 return
             if isinstance(response.message, Failure):
                 pending.future.set_exception(from_failure(response.message))
-            elif not _fill(pending.into, response.body):
+            elif not fill(pending.into, response.body):
                 name = type(response.message).__name__
                 pending.future.set_exception(BadMessage(f"{name} has a body of the wrong length"))
             else:
@@ -208,24 +206,3 @@ class LoopbackChannel:
             f"no reply to {type(message).__name__} within {timeout:.1f} s from {self.remote.name} "
             "(this process): raise cluster.timeout"
         )
-
-
-def _fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
-    """Copy ``body`` into the buffers ``into``; return False if their total lengths differ.
-
-    An empty body leaves the buffers unchanged.
-    """
-    pieces = [byte_view(piece) for piece in body]
-    length = sum(map(len, pieces))
-    if length and length != sum(map(len, into)):
-        return False
-    targets = iter(into)
-    target = memoryview(b"")
-    for piece in pieces:
-        while len(piece):
-            while not len(target):
-                target = next(targets)
-            count = min(len(piece), len(target))
-            copy_bytes(target[:count], piece[:count])
-            target, piece = target[count:], piece[count:]
-    return True

@@ -37,7 +37,10 @@ Reading faster than the handlers work would only fill memory.
 
 
 class RequestBody(abc.ABC):
-    """A request's body in one contiguous buffer."""
+    """A request's body in one contiguous buffer, unless its message `accepts_pieces`."""
+
+    is_borrowed = False
+    """True if the body is in an array of its sender, where keeping it holds up nothing."""
 
     def __init__(self, view: memoryview) -> None:
         self.view = view
@@ -47,8 +50,8 @@ class RequestBody(abc.ABC):
     def release(self) -> None:
         """Release the buffer. Idempotent."""
 
-    def retain_floats(self) -> Floats | None:
-        """Return the body as a float32 array that owns the memory until it is garbage collected.
+    def retain_floats(self) -> list[Floats] | None:
+        """Return the body's pieces as float32 arrays, which own their memory until they are collected.
 
         Returns None if the memory is needed for other requests; the caller must copy it then.
         """

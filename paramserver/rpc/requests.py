@@ -143,8 +143,18 @@ class Request(Generic[M_co]):
         self._kept = True
         return self._sink if self._sink is not None else Discard(0)
 
-    def retain_floats(self) -> Floats | None:
-        """Return the body as a float32 array that stays valid after the request has ended.
+    @property
+    def is_borrowed(self) -> bool:
+        """True if the body is in an array of its sender, where keeping it holds up nothing."""
+        return isinstance(self._sink, RequestBody) and self._sink.is_borrowed
+
+    def floats(self) -> list[Floats]:
+        """Return the one or more pieces of the body as float32 arrays, without a copy."""
+        views = self._sink.views if isinstance(self._sink, RequestBody) else [self.body]
+        return [np.frombuffer(view, np.float32) for view in views]
+
+    def retain_floats(self) -> list[Floats] | None:
+        """Like `floats`, but the arrays stay valid after the request has ended.
 
         The result is None if the body's memory cannot be kept. The caller must then copy the body.
         """
@@ -235,6 +245,27 @@ def copy_bytes(target: memoryview, source: memoryview) -> None:
         target[:] = source
     else:
         np.frombuffer(target, np.uint8)[:] = np.frombuffer(source, np.uint8)
+
+
+def fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
+    """Copy ``body`` into the buffers ``into``; return False if their total lengths differ.
+
+    An empty body leaves the buffers unchanged.
+    """
+    pieces = [byte_view(piece) for piece in body]
+    length = sum(map(len, pieces))
+    if length and length != sum(map(len, into)):
+        return False
+    targets = iter(into)
+    target = memoryview(b"")
+    for piece in pieces:
+        while len(piece):
+            while not len(target):
+                target = next(targets)
+            count = min(len(piece), len(target))
+            copy_bytes(target[:count], piece[:count])
+            target, piece = target[count:], piece[count:]
+    return True
 
 
 def _is_small_scalar(value: object) -> bool:

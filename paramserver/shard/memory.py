@@ -7,7 +7,10 @@ it. There is nothing to release, so a mistake can cost a copy, but cannot corrup
 - Weights, gradients and solver vectors are written once. Their memory returns to its `ArrayPool` when
   the last reference is gone.
 - Optimizer state is updated in place. Its readers get views from `tracked_view`, and the next update
-  moves to a copy if such a view still exists.
+  moves to new arrays if such a view still exists.
+
+The rule extends to other processes on this host. The transport lends them arrays that are in
+`paramserver.rpc.tcp.arena`, and refers to each array for as long as its borrower does.
 
 For example, a shard answers a pull with 16 MiB of weights, of which the socket takes 4 MiB at once. Two
 updates then replace these weights. Neither can get their memory from the pool, because the transport
@@ -25,6 +28,7 @@ import numpy as np
 
 from paramserver.base import Floats, aligned
 from paramserver.errors import OutOfMemory
+from paramserver.rpc import ARENA
 
 MIN_POOLED_SIZE = 1 << 15
 """The size, in elements, of the smallest array that an `ArrayPool` reuses (128 KiB).
@@ -33,26 +37,28 @@ From this size on, the C allocator may return a freed array's pages to the opera
 """
 
 
-def allocate(size: int) -> Floats:
+def allocate(size: int, shared: bool = False) -> Floats:
     """Return an uninitialized, aligned float32 array of ``size`` elements.
+
+    If ``shared`` is True, the transport can lend the array to other processes on this host.
 
     Raises:
         OutOfMemory: The allocation failed.
     """
     try:
-        return aligned(size)
+        return ARENA.allocate(size) if shared else aligned(size)
     except MemoryError as error:
         raise OutOfMemory(
             f"this peer cannot allocate {size * 4} more bytes: start another shard to spread the slices"
         ) from error
 
 
-def allocate_resident(size: int) -> Floats:
+def allocate_resident(size: int, shared: bool = False) -> Floats:
     """Return a zeroed array like `allocate`, whose pages have all been touched.
 
     Page faults cost several times as much as a copy, so this function takes them in advance.
     """
-    array = allocate(size)
+    array = allocate(size, shared)
     array.fill(0)
     return array
 
@@ -89,23 +95,26 @@ class ArrayPool:
     Attributes:
         capacity: The number of unused arrays of each size that are kept.
         reserve: Extra arrays by size, allocated in advance to replace those that a checkpoint holds.
+        shared: True to allocate arrays that other processes on this host can read in place.
     """
 
     def __init__(self, capacity: float = 0) -> None:
         self.capacity = capacity
         self.reserve: dict[int, list[Floats]] = {}
-        self._free: dict[int, list[Floats]] = {}
+        self.shared = False
+        self._free: dict[tuple[int, bool], list[Floats]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._free.values()))
 
     def empty(self, size: int) -> Floats:
         """Return an uninitialized, aligned array of ``size`` elements, or raise `OutOfMemory`."""
-        spare = self._free.get(size) or self.reserve.get(size)
-        memory = spare.pop() if spare else allocate(size)
+        free = self._free.setdefault((size, self.shared), [])
+        spare = free or self.reserve.get(size)
+        memory = spare.pop() if spare else allocate(size, self.shared)
         if size < MIN_POOLED_SIZE:
             return memory
-        return np.asarray(ArrayBase(memory, self._free.setdefault(size, []), self.capacity))
+        return np.asarray(ArrayBase(memory, free, self.capacity))
 
     def copy(self, values: Floats) -> Floats:
         """Return an aligned copy of an array, or raise `OutOfMemory`."""

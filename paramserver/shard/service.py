@@ -71,6 +71,7 @@ from paramserver.shard.table import ShardTable, TableReplication, require_writab
 from paramserver.shard.vectors.messages import CombineVectors, ComputeReply
 from paramserver.shard.vectors.operations import ComputeWork
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
+from paramserver_kernels.optimizer import state_count
 
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
@@ -116,6 +117,8 @@ class Shard:
         that this peer can serve it again if the new primary fails first.
         """
         assigned = cluster_map.primary_slices(*self._me)
+        own = {member.host for member in cluster_map.members if member.id == self._me}
+        has_neighbors = sum(member.host in own for member in cluster_map.members) > 1
         for name in set(self._store.tables) - set(cluster_map.tables):
             self._store.drop(name)
         for name, entry in cluster_map.tables.items():
@@ -131,6 +134,9 @@ class Shard:
                 table = self._store.assign(name, entry.spec, entry.attempt, refs)
                 table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
                 table.replicas_here = len(positions_of(cluster_map, name, self._me))
+                table.buffers.shared = has_neighbors and entry.spec.has_dense_steps
+                if table.buffers.shared:  # the optimizer state is replaced in each step too
+                    table.buffers.capacity = (2 + state_count(table.optimizer.name)) * len(refs)
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
@@ -591,7 +597,8 @@ class Shard:
                 f"{what} of step {message.step} for table {table.name!r}, pushed by "
                 f"{message.worker}, contains NaN or infinity"
             )
-        size = 0 if message.staged else size_class(len(request.body))  # of the receive budget
+        # Only a body that takes up room in the transport may have to be copied out of it.
+        size = 0 if message.staged or request.is_borrowed else size_class(len(request.body))
         body = HeldBody(self._bodies, size, request.keep().release)
         try:
             encoded = request.body if message.encoded else None

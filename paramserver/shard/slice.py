@@ -146,6 +146,11 @@ class SliceState:
         """Make an update copy the optimizer state, because it is in another process's memory."""
         self._state_views.add(_FOREVER)
 
+    @property
+    def is_state_shared(self) -> bool:
+        """True if somebody else refers to the optimizer state, so that it must not be overwritten."""
+        return bool(self._state_views)
+
     def share_state(self) -> list[Floats]:
         """Return views of the optimizer state that no update changes. No update may be running."""
         return [tracked_view(array, self._state_views) for array in self.state]
@@ -309,6 +314,6 @@ class Slice(SliceState):
         Raises:
             OutOfMemory: The copy could not be allocated.
         """
-        if self._state_views:
+        if self.is_state_shared:
             self.replace_state(tuple(map(self._buffers.copy, self.state)))
         return self.state

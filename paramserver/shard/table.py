@@ -138,6 +138,14 @@ class ShardTable:
         """Return True if the gradients of a slice's steps are to be kept for its backup."""
         return self.replication is not None and self.replication.replays_steps(slice_)
 
+    def lends_state(self, slice_: Slice) -> bool:
+        """Return True if a backup on this host may keep a slice's optimizer state without a copy.
+
+        Each BSP step then writes the state to new arrays, which are in shared memory.
+        """
+        has_backups = self.replication is not None and self.replication.has_backups
+        return self.buffers.shared and has_backups and not self.replays_steps(slice_)
+
     def add_slice(self, index: int, chain_version: int) -> None:
         """Add an uninitialized slice, or update the chain version of an existing one."""
         slice_ = self.slices.get(index)

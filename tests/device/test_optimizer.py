@@ -159,6 +159,21 @@ def test_addend_is_bit_identical_to_adding_first(
         runner.apply([Update(w, w, state, left, 0.3, RATE, 2, addend=right[1:])])
 
 
+@pytest.mark.parametrize("name", ["momentum", "adam"])
+@pytest.mark.parametrize("threshold", [0, 1 << 40])
+def test_old_state_is_bit_identical_to_updating_in_place(
+    engine: Engine, name: str, threshold: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (threshold,) * 3)
+    runner, size = OptimizerRunner(engine, OptimizerSpec(name)), 16384 + 17
+    weights, gradient = normal(1, size), normal(2, size)
+    old = tuple(np.abs(normal(3 + i, size)) for i in range(state_count(name)))
+    out, *new = (np.full(size, np.nan, np.float32) for _ in range(1 + len(old)))
+    runner.apply([Update(weights, out, tuple(new), gradient, 0.3, RATE, 2, old_state=old)])
+    runner.apply([Update(weights, weights, old, gradient, 0.3, RATE, 2)])
+    assert [a.tobytes() for a in (out, *new)] == [a.tobytes() for a in (weights, *old)]
+
+
 def test_bound_is_checked_on_first_step(engine: Engine) -> None:
     runner = OptimizerRunner(engine, OptimizerSpec("momentum"))
     weights, velocity = (np.zeros(8, np.float32) for _ in range(2))

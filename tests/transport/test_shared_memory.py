@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import struct
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.tcp import connection as connections
 from paramserver.rpc.tcp.shared_memory import (
     BLOCK_SIZE,
+    MAX_LOANS,
     MAX_PROCESS_SIZE,
     MAX_RETAINED_SIZE,
     SharedBody,
@@ -65,7 +67,7 @@ def test_retained_array_keeps_body_alive() -> None:
     assert body is not None
     numbers = body.retain_floats()
     assert numbers is not None
-    piece = numbers[-2:]
+    piece = numbers[0][-2:]
     del body, numbers
     gc.collect()
     assert send(shm_writer, shm_reader, bytes(LARGE)) is None, "a piece of it is still needed"
@@ -87,10 +89,10 @@ def test_invalid_reference_is_rejected() -> None:
     assert place is not None
     with pytest.raises(BadMessage, match="reference: 100000 bytes"):
         shm_reader.body(memoryview(place), LARGE - 1)
-    for start, length in ((1 << 19, LARGE), (0, 1 << 20), (1 << 40, 1)):
-        wrong = start.to_bytes(8, "little") + length.to_bytes(8, "little")
+    unused, too_long, beyond = (1 << 19, 0, LARGE), (MAX_LOANS, 0, 1 << 21), (1 << 40, 0, 1)
+    for wrong in (unused, too_long, beyond, (0, 0, 1), (MAX_LOANS, 0), ()):
         with pytest.raises(BadMessage):
-            shm_reader.body(memoryview(wrong), 1 << 30)
+            shm_reader.body(memoryview(struct.pack(f"<{len(wrong)}Q", *wrong)), 1 << 30)
 
 
 def test_unsealed_segment_is_not_mapped() -> None:

@@ -44,7 +44,8 @@ DEFINE_OPTIMIZER(16, float16)
 
 /* A work-item updates `per_thread` elements. Unused state arguments are never accessed. If
  * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there.
- * If `addend` is not NULL, it is added to the gradient; it has no offset. */
+ * If `addend` is not NULL, it is added to the gradient. If `old_one` and `old_two` are not NULL,
+ * the state is read from them. These three have no offset. */
 __kernel
 #if LANES == 16
 __attribute__((reqd_work_group_size(1, 1, 1)))
@@ -52,7 +53,8 @@ __attribute__((reqd_work_group_size(1, 1, 1)))
 void apply_optimizer(
   const __global float *weights, __global float *out, const __global float *gradient,
   __global float *state_one, __global float *state_two, __global uint *max_magnitudes,
-  const __global float *addend, ulong8 scalars, float16 constants)
+  const __global float *addend, const __global float *old_one, const __global float *old_two,
+  ulong8 scalars, float16 constants)
 {
   /* In the order of opencl/optimizer.py and of `Coefficients` in engine/optimizer.py. */
   weights += scalars.s0;
@@ -60,6 +62,8 @@ void apply_optimizer(
   gradient += scalars.s2;
   state_one += scalars.s3;
   state_two += scalars.s4;
+  if (!old_one) old_one = state_one;
+  if (!old_two) old_two = state_two;
   const ulong size = scalars.s6;
   const ulong per_thread = scalars.s7;
   const float scale = constants.s0, rate = constants.s1, decay_factor = constants.s2;
@@ -73,8 +77,8 @@ void apply_optimizer(
   uint16 max_lanes = 0;
   for (; x + 16 <= end; x += 16) {
     float16 first = 0, second = 0;
-    if (STATES > 0) first = LOAD16(state_one + x);
-    if (STATES > 1) second = LOAD16(state_two + x);
+    if (STATES > 0) first = LOAD16(old_one + x);
+    if (STATES > 1) second = LOAD16(old_two + x);
     float16 sum = LOAD16(gradient + x);
     if (addend) sum += LOAD16(addend + x);
     const float16 result = optimizer_16(
@@ -95,8 +99,8 @@ void apply_optimizer(
   for (int lane = 0; lane < 16; lane++) max_bits = LARGER(max_bits, ((uint *)&max_lanes)[lane]);
   for (; x < end; x++) {
     float first = 0, second = 0;
-    if (STATES > 0) first = state_one[x];
-    if (STATES > 1) second = state_two[x];
+    if (STATES > 0) first = old_one[x];
+    if (STATES > 1) second = old_two[x];
     const float sum = addend ? gradient[x] + addend[x] : gradient[x];
     const float result = optimizer_1(
       weights[x], sum, &first, &second, scale, rate, decay_factor, beta1, beta2,

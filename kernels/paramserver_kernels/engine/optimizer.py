@@ -68,6 +68,8 @@ class Update:
             bit-identical to that for ``gradient + addend``.
         spec: Overrides the optimizer's hyperparameters for this step. Its name and `l1` must be the
             optimizer's, because they are compiled into the kernel.
+        old_state: If given, the state is read from these arrays, which are not modified, and `state`
+            only receives the new state.
     """
 
     weights: np.ndarray
@@ -81,6 +83,7 @@ class Update:
     momentum: float | None = None
     addend: np.ndarray | None = None
     spec: OptimizerSpec | None = None
+    old_state: tuple[np.ndarray, ...] = ()
 
 
 class Coefficients(NamedTuple):

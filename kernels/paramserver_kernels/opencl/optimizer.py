@@ -61,7 +61,7 @@ class OptimizerProgram:
         values = {**codes, "OPTIMIZER": OPTIMIZERS.index(spec.name), "STATES": self._states}
         values["L1"] = int(spec.l1 != 0)
         text = define(values) + source("common.cl", "optimizers.cl")
-        types = (*(None,) * 7, cltypes.ulong8, cltypes.float16)
+        types = (*(None,) * 9, cltypes.ulong8, cltypes.float16)
         self._bytes = 4 * (3 + 2 * self._states)
         self._constants: Coefficients | None = None
         self._floats = np.zeros(16, np.float32)
@@ -86,11 +86,13 @@ class OptimizerProgram:
         *,
         max_magnitudes: BufferRef = _NULL,
         addend: object = None,
+        old_state: Sequence[object] = (),
     ) -> None:
         """Enqueue one update of `size` elements. `out` may alias `weights`.
 
         On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
-        magnitude it wrote. `addend` is a whole buffer that is added to the gradient.
+        magnitude it wrote. `addend` is a whole buffer that is added to the gradient. If `old_state`
+        is given, the state is read from these whole buffers.
         """
         if size == 0:
             return
@@ -107,6 +109,7 @@ class OptimizerProgram:
             (1,) if self._cpu else None,
             *(buffer for buffer, _ in arrays),
             addend,
+            *(*old_state, None, None)[:2],
             scalars,
             self._floats,
             work=NS_PER_BYTE * self._bytes * size,
@@ -169,6 +172,7 @@ class OptimizerKernel:
         out = weights if in_place else device.host_buffer(update.out, caller_owned=True)
         gradient = device.host_buffer(update.gradient, writable=False, caller_owned=True)
         state = [device.host_buffer(array, caller_owned=True) for array in update.state]
+        old = [device.host_buffer(a, writable=False, caller_owned=True) for a in update.old_state]
         addend = None
         if update.addend is not None:
             addend = device.host_buffer(update.addend, writable=False, caller_owned=True)
@@ -183,10 +187,11 @@ class OptimizerKernel:
             ),
             max_magnitudes=(self._max_buffer, start),
             addend=addend,
+            old_state=old,
         )
         for buffer in (out, *state):
             device.map_for_host(buffer, size)
-        self._buffers += [weights, out, gradient, addend, *state]
+        self._buffers += [weights, out, gradient, addend, *state, *old]
 
 
 def _same_address(a: np.ndarray, b: np.ndarray) -> bool:

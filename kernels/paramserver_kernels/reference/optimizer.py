@@ -184,6 +184,8 @@ class ReferenceOptimizer:
         spec = update.spec
         c = self._coefficients(update.scale, update.rate, update.step, update.momentum, spec)
         self._scaled = self._spec_is_scaled if spec is None else not is_plain_sgd(spec)
+        for array, old in zip(update.state, update.old_state, strict=False):
+            np.copyto(array, old)
         weights = update.weights
         if not self._scaled and weights.size == self._rows[0].size and weights.ndim == 1:
             # Fast path for plain SGD with an unchanged size, where Python overhead dominates.

@@ -172,7 +172,7 @@ class SliceWriter:
             while len(reserve.get(slice_.size, ())) < wanted[slice_.size]:
                 if now() > deadline:
                     return Response(SlicesLeft(len(slices) - done))
-                array = await self.calls.run(allocate_resident, slice_.size)
+                array = await self.calls.run(allocate_resident, slice_.size, table.buffers.shared)
                 reserve.setdefault(slice_.size, []).append(array)
                 self._reserved_at[table] = now()
         return Response(SlicesLeft(0))

@@ -13,6 +13,7 @@ The format of the bytes is defined in `paramserver.rpc.wire`. Start reading at `
     tls/            encrypts every TCP connection of a cluster that has credentials
     same_host       connects processes on one machine through Unix sockets
     shared_memory   passes large bodies between processes on one machine
+    arena           allocates the arrays that it passes without a copy
     sockets         sets socket options, and formats addresses
 
 If a connection breaks or times out, `frame_stream` closes it, `pending` fails its requests with

@@ -37,10 +37,11 @@ from paramserver.rpc.requests import (
     Request,
     Response,
     byte_view,
-    copy_bytes,
+    fill,
     from_failure,
     handshake_error,
 )
+from paramserver.rpc.tcp.arena import HAS_MEMFD
 from paramserver.rpc.tcp.frame_stream import FrameStream
 from paramserver.rpc.tcp.liveness import (
     CLIENT_IDLE_TICKS,
@@ -50,10 +51,9 @@ from paramserver.rpc.tcp.liveness import (
 from paramserver.rpc.tcp.pending import PendingRequest, PendingRequests, RequesterMemory
 from paramserver.rpc.tcp.same_host import is_same_user, peer_pid
 from paramserver.rpc.tcp.shared_memory import (
-    HAS_MEMFD,
+    MAX_REF_SIZE,
     REPLY_SEGMENT_SIZE,
     SEGMENT_SIZE,
-    SHM_REF_SIZE,
     ShmReader,
     ShmWriter,
 )
@@ -260,17 +260,19 @@ class Connection(FrameStream):
                 self._shm_writer = ShmWriter(SEGMENT_SIZE if self.is_client else REPLY_SEGMENT_SIZE)
                 self._send(OfferMemory(self._shm_writer.descriptor), _NONE, 0)
 
-    def _open_shm(self, descriptor: int) -> None:
+    def _open_shm(self, offer: OfferMemory) -> None:
         assert self._transport is not None
         with unix_socket(self._transport) as raw:
-            if raw is not None:
-                self._shm_reader = ShmReader.open(peer_pid(raw), descriptor)
-        if self._shm_reader is not None:
-            self._send(MemoryOpened(), _NONE, 0)
+            if raw is not None and not offer.arena:
+                self._shm_reader = ShmReader.open(peer_pid(raw), offer.descriptor)
+        reader = self._shm_reader
+        if reader is not None and (not offer.arena or reader.open_arena(offer.descriptor)):
+            self._send(MemoryOpened(offer.arena), _NONE, 0)
 
-    def _enable_shm(self) -> None:
-        if self._sender is not None:
+    def _enable_shm(self, opened: MemoryOpened) -> None:
+        if self._sender is not None and self._shm_writer is not None:
             self._sender.shm_writer = self._shm_writer
+            self._shm_writer.may_lend = opened.arena or None
 
     def _resolve_shared_body(self, frame: Frame) -> Frame:
         """Return ``frame`` with its shared memory reference replaced by the actual body.
@@ -281,14 +283,12 @@ class Connection(FrameStream):
         if self._shm_reader is None or frame.sink is None:
             raise BadMessage(f"frame refers to shared memory that is not mapped: {frame.header}")
         body = self._shm_reader.body(frame.sink.views[0], self._limits.body)
-        header = frame.header._replace(body=len(body.view))
+        header = frame.header._replace(body=sum(map(len, body.views)))
         if not header.flags & _REPLY:
             return Frame(header, frame.meta, body)
-        sink, start = self._pending.choose_sink(header, self.remote.name), 0
+        sink = self._pending.choose_sink(header, self.remote.name)
         if isinstance(sink, RequesterMemory):
-            for view in sink.views:
-                copy_bytes(view, body.view[start : start + len(view)])
-                start += len(view)
+            fill(sink.views, body.views)
         body.release()
         return Frame(header, frame.meta, sink)
 
@@ -296,9 +296,9 @@ class Connection(FrameStream):
 
     def _choose_sink(self, header: Header) -> BodySink | None:
         if header.flags & _SHARED_BODY:
-            if header.body != SHM_REF_SIZE:
+            if header.body > MAX_REF_SIZE:
                 raise BadMessage(f"invalid shared memory reference: {header}")
-            return UnpooledBody(memoryview(bytearray(SHM_REF_SIZE)))
+            return UnpooledBody(memoryview(bytearray(header.body)))
         if header.flags & _REPLY:
             return self._pending.choose_sink(header, self.remote.name)
         if self._quota is None or header.request == 0:
@@ -327,6 +327,8 @@ class Connection(FrameStream):
 
     def _receive(self, frame: Frame) -> None:
         header = frame.header
+        if self._shm_writer is not None and self._shm_writer.loans:
+            self._shm_writer.reclaim()  # before a reply lets the requester reuse its array
         if header.flags & _SHARED_BODY:
             frame = self._resolve_shared_body(frame)
         if not self.opened.done():
@@ -351,9 +353,9 @@ class Connection(FrameStream):
             self._requests_unread = isinstance(error, Unreachable)
             self._begin_close(error)
         elif isinstance(message, OfferMemory):
-            self._open_shm(message.descriptor)
+            self._open_shm(message)
         elif isinstance(message, MemoryOpened):
-            self._enable_shm()
+            self._enable_shm(message)
         elif not isinstance(message, Pong):
             raise BadMessage(f"unexpected {type(message).__name__} outside a request")
 

@@ -25,9 +25,11 @@ from collections.abc import Callable, Sequence
 
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.requests import Buffer, byte_view
+from paramserver.rpc.tcp.arena import ARENA
 from paramserver.rpc.tcp.shared_memory import ShmWriter
 from paramserver.rpc.tcp.tls.session import TlsSession
 from paramserver.rpc.wire.frames import Flags, Limits, check_size, compute_checksum, serialize
+from paramserver.rpc.wire.messages import OfferMemory
 from paramserver.rpc.wire.registry import encode
 
 log = logging.getLogger(__name__)
@@ -101,8 +103,13 @@ class Sender:
             if size > limits.meta or length > limits.body:
                 check_size(size, length, limits)
             self._traffic.add(size + length)
-            if length > MAX_INLINE_BODY and self.shm_writer is not None:
-                ref = self.shm_writer.put(pieces, length)
+            if length > MAX_INLINE_BODY and (writer := self.shm_writer) is not None:
+                can_read = len(pieces) == 1 or getattr(message, "accepts_pieces", True)
+                offsets = ARENA.offsets(pieces) if can_read else []
+                if offsets and writer.may_lend is None:
+                    writer.may_lend = False
+                    self.write(OfferMemory(ARENA.descriptor, arena=True), 0, 0, 0, (), limits, None)
+                ref = writer.lend(pieces, offsets) or writer.put(pieces, length)
                 if ref is not None:
                     flags |= _SHARED_BODY
                     pieces, length = [memoryview(ref)], len(ref)

@@ -5,12 +5,22 @@ through ``/proc/PID/fd/FD``. A frame then carries only the body's offset and len
 reads the body in place and marks it free. Bodies go through the socket if the segment is full, or
 if the receiver cannot open it, as from another container.
 
-Linux only. The kernel frees a segment when the last process unmaps it. Segments are sealed, so
-neither end can shrink one while the other is reading.
+A body whose pieces are all in `paramserver.rpc.tcp.arena` is *lent* instead of copied.
+Each loan has a flag at the start of the segment, and the sender refers to the piece until the receiver
+has cleared that flag. Neither a timeout nor a closed connection ends a loan, because a receiver that is
+merely frozen would go on reading when it wakes up. The only other way to end it is that the receiver
+unmaps the segment, at the latest by dying. The sender sees that from a lock that the mapping holds.
+
+For example, a primary lends a slice's weights and Adam state to its backup, which keeps them as its
+replica. The next step writes other arrays. When the backup has those, it drops the earlier state, and
+the primary's pool gets that memory back. If the primary dies, the backup's mapping keeps the pages.
+
+Linux only. The kernel frees a segment when the last process unmaps it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
 import mmap
@@ -21,10 +31,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from paramserver.base import Floats
+from paramserver.base import POLL_INTERVAL, Floats
 from paramserver.errors import BadMessage
 from paramserver.rpc.receive_budget import RequestBody
-from paramserver.rpc.requests import copy_bytes
+from paramserver.rpc.requests import EMPTY_BODY, copy_bytes
+from paramserver.rpc.tcp.arena import ARENA, SEALS, create_memfd
 
 SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
@@ -43,19 +54,27 @@ BLOCK_SIZE = 128
 
 The header's first byte is 1 while the body is in use. The receiver sets it to 0 to free the body.
 """
+MAX_LOANS = 4096
+"""The number of pieces that one connection can have on loan. Further bodies are copied."""
+MAX_PIECES = 2048
+"""The number of pieces in one lent body, which keeps its reference small."""
 
-_SHM_REF = struct.Struct("<QQ")
-SHM_REF_SIZE = _SHM_REF.size
+_SHM_REF = struct.Struct("<QQQ")
+"""One piece of a body: the position of its flag in the segment, its offset and its length."""
+MAX_REF_SIZE = _SHM_REF.size * MAX_PIECES
 
-HAS_MEMFD = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
-"""False on systems other than Linux, and in Python builds for old Linux versions."""
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMFD else 0
+_LENDERS: set[ShmWriter] = set()
+"""Keeps the writers that have lent memory alive, and with them that memory."""
 
 
 class ShmWriter:
     """The shared memory segment for outgoing bodies; ``descriptor`` is its file descriptor.
 
     Pages are allocated on demand, and kept until the writer is closed.
+
+    Attributes:
+        may_lend: True once the receiver has mapped the arena; None until it has been asked to.
+        loans: The offset in the arena and the memory of each piece on loan, by its flag's position.
     """
 
     total_allocated: ClassVar[int] = 0
@@ -63,19 +82,38 @@ class ShmWriter:
 
     def __init__(self, size: int = SEGMENT_SIZE) -> None:
         """Create the segment; raise OSError if the system cannot provide it."""
-        self.descriptor = os.memfd_create("paramserver", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         self._held: list[tuple[int, int]] = []
         self._allocated = 0
-        try:
-            os.ftruncate(self.descriptor, size)
-            fcntl.fcntl(self.descriptor, fcntl.F_ADD_SEALS, _SEALS)
-            self._memory = memoryview(mmap.mmap(self.descriptor, size))
-        except BaseException:
-            self.close()
-            raise
+        self.may_lend: bool | None = None
+        self.loans: dict[int, tuple[int, memoryview]] = {}
+        self.descriptor, self._mapping = create_memfd("paramserver", MAX_LOANS + size)
+        self._memory = memoryview(self._mapping)
 
     def __del__(self) -> None:
-        self.close()
+        if not self.loans:  # or the process is exiting
+            self.close()
+
+    def lend(self, pieces: Sequence[memoryview], offsets: Sequence[int]) -> bytes | None:
+        """Lend a body whose ``pieces`` are at ``offsets`` in the arena, and return its reference.
+
+        The result is None if there are no offsets, or if the receiver cannot borrow the body.
+        """
+        room = min(MAX_LOANS - len(self.loans), MAX_PIECES)
+        if not self.may_lend or not 0 < len(offsets) <= room or not self._allocate(MAX_LOANS):
+            return None
+        _LENDERS.add(self)
+        ref = b""
+        for piece, offset in zip(pieces, offsets, strict=True):
+            flag = self._mapping.find(b"\0", 0, MAX_LOANS)
+            self._memory[flag], self.loans[flag] = 1, (offset, piece)
+            ref += _SHM_REF.pack(flag, offset, len(piece))
+        return ref
+
+    def reclaim(self) -> None:
+        """Drop the references to the pieces that the receiver has released."""
+        memory = self._memory
+        for flag in [flag for flag in self.loans if not memory[flag]]:
+            del self.loans[flag]
 
     def put(self, pieces: Sequence[memoryview], length: int) -> bytes | None:
         """Copy a body of ``length`` bytes into the segment, and return the reference to send instead.
@@ -85,7 +123,7 @@ class ShmWriter:
         memory = self._memory
         held = self._held = [span for span in self._held if memory[span[0]]]
         needed = BLOCK_SIZE + -(-length // BLOCK_SIZE) * BLOCK_SIZE
-        start = before = 0  # first fit: the gap's offset, and the number of bodies before it
+        start, before = MAX_LOANS, 0  # first fit: the gap, and the number of bodies before it
         for first, end in held:
             if first - start >= needed:
                 break
@@ -98,7 +136,7 @@ class ShmWriter:
             to += len(piece)
         memory[start] = 1
         held.insert(before, (start, start + needed))
-        return _SHM_REF.pack(start, length)
+        return _SHM_REF.pack(start, start + BLOCK_SIZE, length)
 
     def _allocate(self, end: int) -> bool:
         """Allocate the segment's pages up to offset ``end``, and return False if that fails.
@@ -119,67 +157,110 @@ class ShmWriter:
         return True
 
     def close(self) -> None:
-        """Close the descriptor; the memory remains while any process has it mapped."""
-        if self.descriptor >= 0:
+        """Close the descriptor once all loans have ended; the memory remains while it is mapped."""
+        if self.loans:
+            self.reclaim()
+            with contextlib.suppress(OSError):  # the receiver still has the segment mapped
+                fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self.loans.clear()
+        if self.loans:
+            asyncio.get_running_loop().call_later(POLL_INTERVAL, self.close)
+        elif self.descriptor >= 0:
+            _LENDERS.discard(self)
             os.close(self.descriptor)
             self.descriptor = -1
             ShmWriter.total_allocated -= self._allocated
 
 
+def is_lent(array: Floats) -> bool:
+    """Return True if another process may still read any part of ``array``."""
+    lent = [offset for writer in [*_LENDERS] for offset, _ in [*writer.loans.values()]]
+    starts = ARENA.offsets([array.data]) if lent else []
+    return any(0 <= offset - start < array.nbytes for start in starts for offset in lent)
+
+
+class _Piece:
+    """Bytes in the sender's shared memory, in use until `release` or garbage collection.
+
+    An array that is created from a piece keeps it alive.
+    """
+
+    __slots__ = ("_flag", "_process", "_segment", "view")
+
+    def __init__(self, view: memoryview, segment: memoryview, flag: int) -> None:
+        self.view, self._flag, self._process = view, flag, os.getpid()
+        self._segment: memoryview | None = segment
+
+    @property
+    def __array_interface__(self) -> dict[str, object]:
+        return np.frombuffer(self.view, np.float32).__array_interface__
+
+    def release(self) -> None:
+        """Let the sender reuse the memory. In a forked child, this does nothing."""
+        if self._segment is not None and self._process == os.getpid():
+            self._segment[self._flag], self._segment = 0, None
+
+    __del__ = release
+
+
 class SharedBody(RequestBody):
-    """A body in the sender's shared memory; freed on `release` or garbage collection."""
+    """A body in the sender's shared memory. If it has several pieces, its ``view`` is empty."""
 
-    def __init__(self, memory: memoryview, start: int, length: int) -> None:
-        self._memory: memoryview | None = memory
-        self._start = start
-        super().__init__(memory[start + BLOCK_SIZE : start + BLOCK_SIZE + length])
+    def __init__(self, pieces: Sequence[_Piece], *, is_borrowed: bool) -> None:
+        self._pieces, self.is_borrowed = pieces, is_borrowed
+        self.views = [piece.view for piece in pieces]
+        self.view = self.views[0] if len(pieces) == 1 else EMPTY_BODY
 
-    def __del__(self) -> None:
-        self.release()
+    def retain_floats(self) -> list[Floats] | None:
+        """Return the pieces as float32 arrays, each of which stays valid until it is collected.
 
-    def retain_floats(self) -> Floats | None:
-        """Return the body as a float32 array that stays valid after the request has ended.
-
-        Returns None if the body exceeds `MAX_RETAINED_SIZE`, because keeping it would block too much of
-        the shared memory segment.
+        Returns None if a body in the segment exceeds `MAX_RETAINED_SIZE`, because keeping it would
+        block too much of that segment.
         """
-        if len(self.view) > MAX_RETAINED_SIZE:
+        if not self.is_borrowed and len(self.view) > MAX_RETAINED_SIZE:
             return None
-        return np.asarray(_ArrayOwner(self))
+        return [*map(np.asarray, self._pieces)]
 
     def release(self) -> None:
         """Mark the memory as free, so that the sender can reuse it."""
-        if self._memory is not None:
-            self._memory[self._start] = 0
-            self._memory = None
+        for piece in self._pieces:
+            piece.release()
 
 
-class _ArrayOwner:
-    """Exposes a body as a float32 array, and keeps the body alive while arrays refer to it."""
+def _map(process: int, descriptor: int, *, is_segment: bool) -> memoryview | None:
+    """Map the sealed file ``descriptor`` of ``process``; return None on failure.
 
-    def __init__(self, body: SharedBody) -> None:
-        self._body = body
-        whole: Floats = np.frombuffer(body.view, dtype=np.float32)
-        self.__array_interface__ = {**whole.__array_interface__}
+    A segment is writable, and stays locked for as long as it is mapped. An arena is read-only.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
+        try:
+            if fcntl.fcntl(opened, fcntl.F_GET_SEALS) & SEALS == SEALS:
+                if is_segment:
+                    fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                access = mmap.ACCESS_WRITE if is_segment else mmap.ACCESS_READ
+                return memoryview(mmap.mmap(opened, 0, access=access))
+        finally:
+            os.close(opened)
+    return None
 
 
 class ShmReader:
-    """The mapping of the remote end's shared memory segment."""
+    """The mappings of the remote end's shared memory segment, and of its arena."""
 
-    def __init__(self, memory: memoryview) -> None:
-        self._memory = memory
+    def __init__(self, process: int, segment: memoryview) -> None:
+        self._process, self._segment, self._arena = process, segment, EMPTY_BODY
 
     @staticmethod
     def open(process: int, descriptor: int) -> ShmReader | None:
         """Map the segment with file ``descriptor`` in ``process``; return None on failure."""
-        with contextlib.suppress(OSError, ValueError):
-            opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
-            try:
-                if fcntl.fcntl(opened, fcntl.F_GET_SEALS) & _SEALS == _SEALS:
-                    return ShmReader(memoryview(mmap.mmap(opened, 0)))
-            finally:
-                os.close(opened)
-        return None
+        segment = _map(process, descriptor, is_segment=True)
+        return None if segment is None else ShmReader(process, segment)
+
+    def open_arena(self, descriptor: int) -> bool:
+        """Map the remote end's arena; return False on failure."""
+        self._arena = _map(self._process, descriptor, is_segment=False) or self._arena
+        return bool(self._arena)
 
     def body(self, ref: memoryview, max_size: int) -> SharedBody:
         """Return the body that the packed reference ``ref`` points to.
@@ -187,11 +268,15 @@ class ShmReader:
         Raises:
             BadMessage: The reference is invalid, or the body exceeds ``max_size`` bytes.
         """
-        start, length = _SHM_REF.unpack(ref)
-        if (
-            length > max_size
-            or start + BLOCK_SIZE + length > len(self._memory)
-            or not self._memory[start]
-        ):
-            raise BadMessage(f"invalid shared memory reference: {length} bytes at offset {start}")
-        return SharedBody(self._memory, start, length)
+        if not ref or len(ref) % _SHM_REF.size:
+            raise BadMessage(f"a shared memory reference cannot have {len(ref)} bytes")
+        pieces, segment = [], self._segment
+        for flag, start, length in _SHM_REF.iter_unpack(ref):
+            view = (self._arena if flag < MAX_LOANS else segment)[start : start + length]
+            max_size -= length
+            if max_size < 0 or len(view) < length or flag >= len(segment) or not segment[flag]:
+                raise BadMessage(
+                    f"invalid shared memory reference: {length} bytes at offset {start}"
+                )
+            pieces.append(_Piece(view, segment, flag))
+        return SharedBody(pieces, is_borrowed=flag < MAX_LOANS)

@@ -75,14 +75,20 @@ class Pong:
 
 @message(8)
 class OfferMemory:
-    """Offers a shared memory segment for large bodies, by its file descriptor in the sender."""
+    """Offers a shared memory segment for large bodies, by its file descriptor in the sender.
+
+    If ``arena`` is True, it offers the sender's arena, in addition to the segment.
+    """
 
     descriptor: int
+    arena: bool = False
 
 
 @message(9)
 class MemoryOpened:
     """Acknowledges `OfferMemory`: the segment is mapped and may carry bodies from now on."""
+
+    arena: bool = False
 
 
 @message(PROGRESS)

@@ -56,6 +56,9 @@ class RequestMessage(Generic[A_co]):
     after the request has failed.
     """
 
+    accepts_pieces = False
+    """True if the handler reads the body with `Request.floats`, so that it need not be contiguous."""
+
     control = False
     """True if requests of this class use the control connection even when they have a body."""
 

@@ -66,8 +66,11 @@ class DenseWeights(Payload):
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         super().__init__(table, slices)
-        for slice_ in slices:
-            slice_.writable_state()
+        self._states = {
+            s: tuple([table.buffers.empty(s.size) for _ in s.state])
+            for s in slices
+            if s.is_state_shared or table.lends_state(s)
+        }
         self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
         self._kept = {s: table.gradients.empty(s.size) for s in slices if table.replays_steps(s)}
         self._replayed: list[tuple[Change, list[EncodedSum], list[Floats], Checksum]] = []
@@ -82,6 +85,7 @@ class DenseWeights(Payload):
             change = Change(slice_, values, scale, total.norm, out, addend)
             change.learning_rate, change.groups = sums.learning_rate, sums.groups
             change.unused, change.state_scale = total.unused, 1 / max(total.examples, 1)
+            change.new_state = self._states.get(slice_, ())
             if clip_norm is not None:
                 assert sums.global_norm is not None
                 change.clip = clip_factor(sums.global_norm * scale, clip_norm)
@@ -102,7 +106,7 @@ class DenseWeights(Payload):
             The operations that write the summed gradient to ``kept``, if that form was chosen.
         """
         slice_ = change.slice
-        checksum = Checksum((change.out, *slice_.state))
+        checksum = Checksum((change.out, *(change.new_state or slice_.state)))
         pushes = sorted(total.encoded, key=lambda push: push[0].start)
         sums, payload = [sum_ for sum_, _ in pushes], [p for sum_, p in pushes if not sum_.token]
         if (
@@ -121,6 +125,8 @@ class DenseWeights(Payload):
 
     def publish(self, job: Job) -> None:
         """Publish the new weights."""
+        for slice_, state in self._states.items():
+            slice_.replace_state(state)
         updates = {}
         for c, sums, payload, checksum in self._replayed:
             factors = c.scale, c.clip, c.learning_rate, c.groups, c.unused, c.state_scale

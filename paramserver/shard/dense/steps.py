@@ -323,7 +323,8 @@ class StepWork(Work):
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
         adding = [slice_.sums for slice_ in (*still_open, *closing)]
         if sizes := [size for sums in adding for size in sums.buffer_sizes()]:
-            table.buffers.capacity = 2 * len(table.slices)  # a sum, besides the next weights
+            # There is a sum besides the next weights.
+            table.buffers.capacity = max(table.buffers.capacity, 2 * len(table.slices))
         buffers = iter([table.buffers.empty(size) for size in sizes])
         self._payloads = [kind(table, closing) for kind in kinds] if closing else []
         # All allocations succeeded, so nothing below can fail.

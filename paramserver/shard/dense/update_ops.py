@@ -34,6 +34,8 @@ class Change:
             relative to the start of the slice.
         unused: The slice's elements whose weights and optimizer state stay as they are.
         state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
+        new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
+            they are.
     """
 
     slice: Slice
@@ -47,6 +49,7 @@ class Change:
     groups: Groups = ()
     unused: Ranges = ()
     state_scale: float | None = None
+    new_state: tuple[Floats, ...] = ()
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
@@ -71,7 +74,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         if slice_.n != last_n:
             last_n = slice_.n
             rate, momentum, step = optimizer.hyperparameters_at(last_n)
-        state = slice_.writable_state()
+        state = change.new_state or slice_.writable_state()
         if step == 1 and not change.groups:
             zeroed += state
         measured = norm is not None
@@ -99,6 +102,10 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             used = tuple(sorted(table.trainable_ranges(slice_)))
         if change.unused:
             used = intersection(used, complement(change.unused, weights))
+        if change.new_state and used == ((0, slice_.size),) and not change.groups and step != 1:
+            update.old_state = slice_.state
+        elif change.new_state:
+            ops += map(Copy, slice_.state, state)
         if used == ((0, weights),) and not change.groups:
             updated.append(update)
             continue

@@ -235,6 +235,8 @@ class ReplicateSlicesReply:
 class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
     """Send slice changes to the successor in a chain. Body: all arrays, then all blocks of rows."""
 
+    accepts_pieces = True
+
     table: str
     batches: list[SliceBatch]
 

@@ -201,17 +201,27 @@ class ReplicatedTable:
     # Backup side
 
     def split_body(
-        self, batches: Sequence[SliceBatch], body: Floats
+        self, batches: Sequence[SliceBatch], body: Sequence[Floats]
     ) -> list[tuple[list[Floats], list[RowBlock]]]:
         """Split the body of a replication message into the arrays and the rows of each batch.
 
-        The arrays are views of ``body``, and the rows are copies.
+        ``body`` consists of one or more pieces, and no array spans two of them. The arrays are views of
+        these pieces, and the rows are copies.
 
         Raises:
             BadMessage: A slice index, a change count, an update or the body size is inconsistent.
         """
         result: list[list[Floats]] = []
-        start, updated = 0, [batch.slice for batch in batches if batch.update is not None]
+        updated, (rest, *later) = [b.slice for b in batches if b.update is not None], body
+
+        def take(size: int) -> Floats:
+            nonlocal rest
+            piece = later.pop(0) if later and not rest.size else rest
+            if piece.size < size:
+                raise BadMessage(f"the body has {piece.size} more elements, expected {size}")
+            rest = piece[size:]
+            return piece[:size]
+
         if len(set(updated)) < len(updated):
             raise BadMessage(f"a message has two updates for one slice of table {self.name!r}")
         for batch in batches:
@@ -229,20 +239,19 @@ class ReplicatedTable:
             )
             if batch.update is not None:
                 size, arrays = payload_size(self.layout, batch, batch.update), 1
-            result.append([body[start + i * size :][:size] for i in range(arrays)])
-            start += size * arrays
+            result.append([take(size) for _ in range(arrays)])
             if (batch.rows is not None) != bool(self._widths and batch.arrays):
                 raise BadMessage(f"a batch has the wrong kind of payload for table {self.name!r}")
-        if start > body.size or (start < body.size and not self._widths):
-            raise BadMessage(f"the body has {body.size} elements, expected {start}")
+        if later or (rest.size and not self._widths):
+            raise BadMessage("the body has more elements than its batches")
         if not self._widths:
             return [(arrays, []) for arrays in result]
         pieces = [batch.rows.pieces if batch.rows is not None else [] for batch in batches]
-        blocks = iter(self._read_pieces([*chain(*pieces)], body[start:].data.cast("B")))
+        blocks = iter(self._read_pieces([*chain(*pieces)], rest.data.cast("B")))
         return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
 
     def plan_replays(
-        self, batches: Sequence[SliceBatch], body: Floats, staging: Staging | None
+        self, batches: Sequence[SliceBatch], body: Sequence[Floats], staging: Staging | None
     ) -> list[Replay]:
         """Return a `Replay` for each step or round in a message that is its slice's next update.
 

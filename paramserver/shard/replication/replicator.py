@@ -10,8 +10,6 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import numpy as np
-
 from paramserver.base import (
     LONG_POLL_FRACTION,
     MAX_FAILED_TRANSFERS,
@@ -493,7 +491,7 @@ class Replicator:
         Returns:
             Each replay, and whether its result is the same as the primary's.
         """
-        message, body = request.message, np.frombuffer(request.body, np.float32)
+        message, body = request.message, request.floats()
         replicated, staging = self._replicated(request), self._store.staging.get(message.table)
         replays = replicated.plan_replays(message.batches, body, staging)
         matches = await self._applier.run_replay(
@@ -556,11 +554,9 @@ class Replicator:
         """Store a message's batches, and reply once the downstream replicas have them."""
         message, replicated = request.message, self._replicated(request)
         # Rows are copied anyway, and would only keep the sender's memory in use.
-        body = None if any(batch.rows for batch in message.batches) else request.retain_floats()
-        shared = body is not None
-        if body is None:
-            body = np.frombuffer(request.body, dtype=np.float32)
-        payloads = replicated.split_body(message.batches, body)
+        kept = None if any(batch.rows for batch in message.batches) else request.retain_floats()
+        shared = kept is not None
+        payloads = replicated.split_body(message.batches, kept or request.floats())
         waiting: dict[int, Callable[[], bool]] = {}
         for batch, payload in zip(message.batches, payloads, strict=True):
             try:

@@ -55,6 +55,7 @@ from paramserver.config import (
     subtrees,
 )
 from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
+from paramserver.rpc import ARENA, is_lent
 from paramserver.scheduler.messages import (
     AssignedWindow,
     Calibrate,
@@ -580,14 +581,17 @@ class BspTrainer(Trainer):
     # Buffers
 
     def _acquire(self) -> Floats:
-        return self._free_buffers.pop() if self._free_buffers else aligned(self.spec.table.size)
+        if self._free_buffers:
+            return self._free_buffers.pop()
+        return (ARENA.allocate if self.table.lends_sums else aligned)(self.spec.table.size)
 
     async def _recycle_sums(self) -> None:
         """Free the buffers of the previous step's sums for reuse.
 
-        If a push was abandoned, it may still read those buffers, so they are dropped instead.
+        If a push was abandoned, it may still read those buffers, so they are dropped instead. The same
+        holds if a shard has borrowed one, and froze before the push went to its successor.
         """
-        if self._buffers_in_flight:
+        if self._buffers_in_flight or any(is_lent(item.values) for item in self._sums.values()):
             await self._release_buffers()
         self._free_buffers += [item.values for item in self._sums.values()]
         self._sums.clear()

@@ -56,6 +56,13 @@ class WorkerTable(TableClient):
             and any(members[block.chain[0]].host != self._host for block in entry.blocks)
         )
 
+    @property
+    def lends_sums(self) -> bool:
+        """True if other peers on this host may read the worker's pushes in its own arrays."""
+        spec, members = self._spec, self.router.source.view.map.members
+        has_neighbors = any(one.host == self._host and one.id != self.me for one in members)
+        return has_neighbors and spec.has_dense_steps and spec.compression is None
+
     def _primary(self, index: int) -> Member:
         return self.router.source.view.map.members[self.router.entry.chains[index][0]]
 

@@ -101,9 +101,9 @@ class Chain:
 
     def receive(self, batches: list[SliceBatch], body: Floats) -> None:
         batches = decode(*encode(ReplicateSlices("t", batches))).batches
-        replays = self.backup.plan_replays(batches, body, self.staging)
+        replays = self.backup.plan_replays(batches, [body], self.staging)
         results = {one.index: one for one in replays if one.run(self.shard.runners, REFERENCE)}
-        for batch, payload in zip(batches, self.backup.split_body(batches, body), strict=True):
+        for batch, payload in zip(batches, self.backup.split_body(batches, [body]), strict=True):
             assert self.backup.receive(batch, *payload, replayed=results.get(batch.slice))()
 
     def send(self) -> SliceBatch:

@@ -73,7 +73,9 @@ class Peer:
         assert self.replicas is not None
         body = np.concatenate([np.empty(0, np.float32), *(a for one in batches for a in one.body)])
         messages = [one.message for one in batches]
-        for batch, payload in zip(messages, self.replicas.split_body(messages, body), strict=True):
+        for batch, payload in zip(
+            messages, self.replicas.split_body(messages, [body]), strict=True
+        ):
             assert self.replicas.receive(batch, *payload)()
         body.fill(np.nan)  # the receive buffer is reused
 
@@ -317,8 +319,8 @@ def test_deposed_primary_raises_moved_and_wrong_body_size_is_rejected() -> None:
     assert second.replicas is not None
     is_committed = first.replicas.commit_condition(first.shard.slices)
     batches = [one.message for one in first.pack()]
-    with pytest.raises(BadMessage, match="the body has 5 elements"):
-        second.replicas.split_body(batches, np.zeros(5, np.float32))
+    with pytest.raises(BadMessage, match="the body has 5 more elements"):
+        second.replicas.split_body(batches, [np.zeros(5, np.float32)])
     first.reconfigure(both.with_chains(lambda chain: chain._replace(members=(SECOND,))))
     with pytest.raises(Moved, match="is no longer the primary"):
         is_committed()

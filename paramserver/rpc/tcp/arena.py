@@ -1,0 +1,109 @@
+"""Allocates arrays that other processes on this machine can read in place.
+
+A process has one arena: a sparse memfd that is as large as the machine's memory, of which only the
+allocated arrays have pages. If a frame's body is in the arena, `paramserver.rpc.tcp.shared_memory`
+lends it to the receiver instead of copying it. A loan keeps a reference to the array until the receiver
+has released it, or has died. So one rule covers readers in this process and in others: an array must
+not be overwritten while anybody else refers to it.
+
+The memory outlives this process for as long as a receiver has it mapped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import mmap
+import os
+import resource
+import threading
+import weakref
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.base import Floats, aligned
+
+HAS_MEMFD = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
+"""False on systems other than Linux, and in Python builds for old Linux versions."""
+SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMFD else 0
+MIN_SHARED_SIZE = 1 << 15
+"""The size, in elements, of the smallest array that is allocated in the arena (128 KiB)."""
+
+
+def create_memfd(name: str, size: int) -> tuple[int, mmap.mmap]:
+    """Return the descriptor and the mapping of a new file in memory, or raise OSError.
+
+    The file is sealed, so that nobody can shrink it while another process is reading.
+    """
+    descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        os.ftruncate(descriptor, size)
+        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, SEALS)
+        return descriptor, mmap.mmap(descriptor, size)
+    except BaseException:
+        os.close(descriptor)
+        raise
+
+
+class Arena:
+    """This process's shared arrays. The file is created on first use. This class is thread-safe."""
+
+    def __init__(self) -> None:
+        self.descriptor = -1
+        self._address = self._end = 0
+        self._unused: dict[int, list[int]] = {}  # the offsets of ranges without pages, by length
+        self._lock = threading.Lock()
+
+    def allocate(self, size: int) -> Floats:
+        """Return an uninitialized, aligned array of ``size`` elements, in the arena if possible.
+
+        A small array is in private memory. So is every array of a process whose address space is
+        limited, because the arena would use that up.
+        """
+        is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
+        if HAS_MEMFD and size >= MIN_SHARED_SIZE and not is_limited:
+            with self._lock, contextlib.suppress(OSError):
+                return self._allocate(size)
+        return aligned(size)
+
+    def _allocate(self, size: int) -> Floats:
+        if self.descriptor < 0:
+            capacity = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
+            self.descriptor, self._memory = create_memfd("arena", capacity)
+            self._address, self._process = _address_of(self._memory), os.getpid()
+        length = -(-4 * size // mmap.PAGESIZE) * mmap.PAGESIZE
+        unused = self._unused.setdefault(length, [])
+        start = unused[-1] if unused else self._end
+        # A failure to allocate a page during a write would raise SIGBUS. The seals make this call fail
+        # beyond the end of the file.
+        os.posix_fallocate(self.descriptor, start, length)
+        if start == self._end:
+            self._end += length
+        else:
+            unused.remove(start)
+        array: Floats = np.frombuffer(self._memory, np.float32, size, start)
+        # Nothing is freed at exit, because a backup may go on using what it has borrowed.
+        weakref.finalize(array, self._free, start, length).atexit = False
+        return array
+
+    def _free(self, start: int, length: int) -> None:
+        if os.getpid() == self._process:  # a forked child shares the pages, but does not own them
+            self._memory.madvise(mmap.MADV_REMOVE, start, length)
+            self._unused[length].append(start)
+
+    def offsets(self, pieces: Sequence[memoryview]) -> list[int]:
+        """Return the offset of each piece in the arena, or an empty list unless all are in it."""
+        found = [
+            _address_of(piece) - self._address for piece in pieces if piece and not piece.readonly
+        ]
+        is_inside = len(found) == len(pieces) and all(0 <= at < self._end for at in found)
+        return found if is_inside else []
+
+
+def _address_of(memory: memoryview | mmap.mmap) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+ARENA = Arena()

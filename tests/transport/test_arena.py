@@ -1,0 +1,163 @@
+"""Arrays in the arena are lent to local processes, and stay unchanged while those can read them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import weakref
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import numpy as np
+import pytest
+
+from paramserver.base import POLL_INTERVAL, Floats
+from paramserver.rpc import ARENA, Channel, Handler, Request, Response, is_lent
+from paramserver.rpc.tcp import shared_memory
+from paramserver.rpc.tcp.arena import MIN_SHARED_SIZE, Arena
+from paramserver.rpc.tcp.shared_memory import ShmReader, ShmWriter
+from tests.harness.wire import Query, Reply, both_loops, connected, in_virtual_time, serving
+
+BORROWER = """
+import sys
+from paramserver.rpc.tcp.shared_memory import ShmReader
+reader = ShmReader.open(*map(int, sys.argv[1:]))
+print(flush=True)
+sys.stdin.read()
+"""
+LENDER = """
+import sys
+from paramserver.rpc.tcp.shared_memory import ARENA, ShmWriter
+writer, array = ShmWriter(), ARENA.allocate(1 << 16)
+array[:], writer.may_lend, pieces = 7, True, [array.data.cast("B")]
+ref = writer.lend(pieces, ARENA.offsets(pieces))
+print(writer.descriptor, ARENA.descriptor, ref.hex(), flush=True)
+sys.stdin.read()
+"""
+
+
+def python(code: str, *arguments: int) -> subprocess.Popen[str]:
+    command = [sys.executable, "-c", code, *map(str, arguments)]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+
+def filled(value: float) -> Floats:
+    array = ARENA.allocate(MIN_SHARED_SIZE)
+    array[:] = value
+    return array
+
+
+@asynccontextmanager
+async def lending(handler: Handler) -> AsyncIterator[Channel]:
+    """Yield a connection whose ends have mapped each other's arena, and that sends to ``handler``."""
+
+    def serve(request: Request[Query]) -> Response:
+        if request.message == Query("open"):
+            return Response(Reply("opened"), [filled(0).data])
+        response = handler(request)
+        assert isinstance(response, Response)
+        return response
+
+    async with serving(serve) as server:
+        await server.announce(server.address)
+        async with connected(server.address) as connection:
+            for _ in range(3):
+                body = [filled(0).data]
+                await connection.request(Query("open"), body, timeout=30, into=body)
+            yield connection
+
+
+def test_pages_are_freed_with_the_last_view() -> None:
+    arena = Arena()
+    view = arena.allocate(MIN_SHARED_SIZE)[1:][1:]
+    assert os.fstat(arena.descriptor).st_blocks
+    del view
+    assert not os.fstat(arena.descriptor).st_blocks
+    assert arena.offsets([arena.allocate(MIN_SHARED_SIZE).data]) == [0]
+    assert not arena.offsets([arena.allocate(MIN_SHARED_SIZE - 1).data])
+    os.close(arena.descriptor)
+
+
+@both_loops
+async def test_each_piece_is_lent_until_the_receiver_drops_it() -> None:
+    kept: list[Floats] = []
+
+    def keep(request: Request[Query]) -> Response:
+        kept.extend(request.retain_floats() or ())
+        return Response(Reply("kept"))
+
+    async with lending(keep) as connection:
+        first, second = filled(1), filled(2)
+        await connection.request(Query("x"), [first[8:].data], timeout=30)
+        await connection.request(Query("x"), [second.data], timeout=30)
+        first[-1] = 3
+        assert (kept[0][-1], kept[0].flags.writeable) == (3, False), "it is the same memory"
+        del kept[0]
+        await connection.request(Query("x"), timeout=30)
+        assert (is_lent(first), is_lent(second)) == (False, True)
+        kept.clear()
+
+
+@both_loops
+@pytest.mark.parametrize("accepts_pieces", [False, True])
+async def test_only_some_handlers_get_pieces(
+    accepts_pieces: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Query, "accepts_pieces", accepts_pieces)
+    arrays, found = [filled(1), filled(2)], np.empty(2 * MIN_SHARED_SIZE, np.float32)
+
+    def count(request: Request[Query]) -> Response:
+        assert (np.concatenate(request.floats()) == np.concatenate(arrays)).all()
+        return Response(Reply(str(len(request.floats()))), request_body)
+
+    async with lending(count) as connection:
+        request_body = [array.data for array in arrays]
+        reply = await connection.request(Query("x"), request_body, timeout=30, into=[found.data])
+    assert reply == Reply("2" if accepts_pieces else "1")
+    assert (found == np.concatenate(arrays)).all()
+
+
+async def test_body_is_copied_if_no_loan_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with lending(lambda request: Response(Reply(str(request.is_borrowed)))) as connection:
+        body = [filled(1).data]
+        assert await connection.request(Query("x"), body, timeout=30) == Reply("True")
+        monkeypatch.setattr(shared_memory, "MAX_PIECES", 0)
+        assert await connection.request(Query("x"), body, timeout=30) == Reply("False")
+
+
+@in_virtual_time
+async def test_loan_outlasts_its_connection_until_a_frozen_borrower_dies() -> None:
+    writer, pieces = ShmWriter(), [filled(1).data]
+    with python(BORROWER, os.getpid(), writer.descriptor) as borrower:
+        try:
+            assert borrower.stdout is not None
+            assert borrower.stdout.readline()
+            borrower.send_signal(signal.SIGSTOP)
+            writer.may_lend, array = True, weakref.ref(pieces[0].obj)
+            assert writer.lend(pieces, ARENA.offsets(pieces))
+            writer.close()
+            del writer, pieces
+            await asyncio.sleep(10 * POLL_INTERVAL)
+            assert array() is not None
+        finally:
+            borrower.kill()
+    await asyncio.sleep(2 * POLL_INTERVAL)
+    assert array() is None
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_borrowed_array_outlives_its_lender(killed: bool) -> None:
+    with python(LENDER) as lender:
+        assert lender.stdout is not None
+        segment, arena, ref = lender.stdout.readline().split()
+        reader = ShmReader.open(lender.pid, int(segment))
+        assert reader is not None
+        assert reader.open_arena(int(arena))
+        (array,) = reader.body(memoryview(bytes.fromhex(ref)), 1 << 20).retain_floats() or ()
+        del reader
+        if killed:
+            lender.kill()
+    assert (array == 7).all()
