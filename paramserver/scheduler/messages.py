@@ -458,6 +458,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         chain_version: Newest chain version of the table that the worker knew after the last of
             `ranges` was applied.
         sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
+        host: The host part of the worker's address.
         replica: The position of a script's worker.
     """
 
@@ -488,6 +489,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     chain_version: int = 0
     sync: SyncProgress | None = None
     full_shard: str | None = None
+    host: str = ""
     replica: ReplicaProgress | None = None
 
 

@@ -109,7 +109,7 @@ class Replicas:
         limit = (1 - MIN_GAIN) * makespan(speeds, current, examples / count)
         best = balance(speeds, count, examples / count)
         if workers.spec.elastic_microbatches and len(usable) > 1:
-            other = suggest_microbatches(speeds, examples, examples)[0]
+            other = suggest_microbatches(speeds, examples, count, examples)
             other = max(other, workers.spec.table.microbatches)
             finer = balance(speeds, other, examples / other)
             best = finer if finer.seconds < (1 - MIN_GAIN) * best.seconds else best

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
 
-from paramserver.base import PeerId, Span, report_interval
+from paramserver.base import PeerId, Span, pluralize, report_interval
 from paramserver.config import Window
 from paramserver.errors import BadMessage
 from paramserver.scheduler.advice import microbatches_setting
@@ -143,9 +143,11 @@ class BspSteps:
         if pace is not None and pace.speed is not None and pace.speed.step > 0:
             seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
             # Doubling from the start limits the steps that are assigned by the first estimates.
-            ahead = int(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
+            ahead = round(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
         needed = self.number + 1 if self.spec.uses_solver else current + 2
-        if before >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
+        # The margin is rounded up, because a worker must know its next step when it pushes. Between
+        # hosts, the push takes most of a step, and the rest may be shorter than a report interval.
+        if before >= needed + ahead - ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
         target = needed + (0 if self.spec.uses_solver else ahead)
         target = min(target, self.spec.max_steps or target)
@@ -205,12 +207,16 @@ class BspSteps:
             return
         current, grown = _shares(live, count, stride / count), _shares(live, more, stride / more)
         if grown.seconds <= current.seconds and _used(grown) > _used(current):
-            self.microbatches = more
-            message = (
-                f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
-                f"on; set {microbatches_setting(self.spec)} for bit-identical results"
-            )
-            workers.journal.record_microbatches(more, message, now)
+            self.set_microbatches(more, f"{len(live)} workers", workers.journal, now)
+
+    def set_microbatches(self, count: int, reason: str, journal: Journal, now: float) -> None:
+        """Give the steps that are not assigned yet `count` microbatches, and tell the user why."""
+        self.microbatches = count
+        message = (
+            f"{reason}: a step has {pluralize(count, 'microbatch', 'microbatches')} from step "
+            f"{self.horizon} on; set {microbatches_setting(self.spec)} for bit-identical results"
+        )
+        journal.record_microbatches(count, message, now)
 
     def has_work(self, peer: PeerId) -> bool:
         """Return True if a worker has microbatches in a step that is assigned but not finished."""

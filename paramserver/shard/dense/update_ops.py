@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from paramserver.base import Doubles, Floats
-from paramserver.config import Groups, ParameterGroup, Ranges, Rows, complement, intersection
+from paramserver.config import Groups, ParameterGroup, Ranges, complement, intersection
 from paramserver.errors import OutOfMemory
-from paramserver.shard.jobs import CheckBounded, Copy, Op, Updates
-from paramserver.shard.rows.update import RowGradients, RowUpdate
+from paramserver.shard.jobs import CheckBounded, Copy, Op, SlowCall, Updates
+from paramserver.shard.rows.update import RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
@@ -34,6 +34,8 @@ class Change:
             relative to the start of the slice.
         unused: The slice's elements whose weights and optimizer state stay as they are.
         state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
+        new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
+            they are.
     """
 
     slice: Slice
@@ -47,6 +49,7 @@ class Change:
     groups: Groups = ()
     unused: Ranges = ()
     state_scale: float | None = None
+    new_state: tuple[Floats, ...] = ()
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
@@ -71,7 +74,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         if slice_.n != last_n:
             last_n = slice_.n
             rate, momentum, step = optimizer.hyperparameters_at(last_n)
-        state = slice_.writable_state()
+        state = change.new_state or slice_.writable_state()
         if step == 1 and not change.groups:
             zeroed += state
         measured = norm is not None
@@ -99,6 +102,10 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             used = tuple(sorted(table.trainable_ranges(slice_)))
         if change.unused:
             used = intersection(used, complement(change.unused, weights))
+        if change.new_state and used == ((0, slice_.size),) and not change.groups and step != 1:
+            update.old_state = slice_.state
+        elif change.new_state:
+            ops += map(Copy, slice_.state, state)
         if used == ((0, weights),) and not change.groups:
             updated.append(update)
             continue
@@ -117,36 +124,45 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
 
 def plan_rows(
     table: ShardTable,
-    gradients: Iterable[tuple[Slice, Rows, float]],
+    gradients: Iterable[tuple[Slice, RowSums, float]],
     learning_rate: float | None,
     *,
     may_refuse: bool,
-) -> RowUpdate | None:
-    """Compute the next update of the slices' rows; return None if the table has no sparse tables.
+) -> tuple[RowUpdate, list[Op]]:
+    """Compute the next update of the slices' rows, or leave that to the job if the update is large.
 
     Args:
-        table: The table.
+        table: A table that has sparse tables.
         gradients: For each slice, the gradients of its rows and their multiplier.
         learning_rate: The rate that the push asks for. It applies to the rows only if the table has
             no dense weights.
         may_refuse: False if the shard must take new rows even when it is full.
 
+    Returns:
+        The update, and the operations that have to precede the update of the dense weights.
+
     Raises:
-        NotFinite, OutOfMemory, ShardFull: Nothing was changed.
+        NotFinite, OutOfMemory, ShardFull: Nothing was changed. The operations may raise these too.
     """
-    if not table.spec.rows:
-        return None
     own = [RowGradients(s.rows, rows, scale) for s, rows, scale in gradients if s.rows is not None]
-    try:
-        update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
-    except MemoryError:
-        raise OutOfMemory(
-            f"out of memory while updating the rows of table {table.name!r}"
-        ) from None
-    if may_refuse:
-        table.memory.require_room(table.name, update.new_bytes)
+    update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
+    memory = table.memory.frozen() if update.is_large else table.memory
+
+    def compute() -> None:
+        try:
+            update.compute()
+        except MemoryError:
+            raise OutOfMemory(
+                f"out of memory while updating the rows of table {table.name!r}"
+            ) from None
+        if may_refuse:
+            memory.require_room(table.name, update.new_bytes)
+
+    if update.is_large:
+        return update, [SlowCall(compute)]
+    compute()
     update.reserve()
-    return update
+    return update, []
 
 
 def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:

@@ -10,8 +10,6 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import numpy as np
-
 from paramserver.base import (
     LONG_POLL_FRACTION,
     MAX_FAILED_TRANSFERS,
@@ -460,10 +458,15 @@ class Replicator:
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
         newest = max([batch.chain_version for batch in request.message.batches], default=0)
-        takes_time = _has_snapshot(request.message) or _has_update(request.message)
+        message = request.message
+        takes_time = _has_snapshot(message) or _has_update(message) or self._has_many_rows(message)
         if self._view.map.revision >= newest and not takes_time:
             return self._store_batches(request, {}, mismatched=False)
         return self._receive_when_ready(request, newest)
+
+    def _has_many_rows(self, message: ReplicateSlices) -> bool:
+        """Return True if a message's rows were sent ahead, or have to wait for earlier rows."""
+        return any(b.rows and (b.rows.staged or self._applier.writes_rows) for b in message.batches)
 
     async def _receive_when_ready(
         self, request: Request[ReplicateSlices], revision: int
@@ -472,6 +475,11 @@ class Replicator:
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         if _has_snapshot(request.message):
             await self._warm_up(request.message.table, wait)
+        if self._has_many_rows(request.message):
+            for batch in request.message.batches:
+                if (rows := self._replicated(request).staged_for(batch)) is not None:
+                    await asyncio.get_running_loop().run_in_executor(None, rows.merge)
+            await self._applier.published.until(lambda: not self._applier.writes_rows, wait)
         replays = await self._replay(request) if _has_update(request.message) else []
         replayed = {replay.index: replay for replay, matches in replays if matches}
         mismatched = len(replayed) < len(replays)
@@ -483,7 +491,7 @@ class Replicator:
         Returns:
             Each replay, and whether its result is the same as the primary's.
         """
-        message, body = request.message, np.frombuffer(request.body, np.float32)
+        message, body = request.message, request.floats()
         replicated, staging = self._replicated(request), self._store.staging.get(message.table)
         replays = replicated.plan_replays(message.batches, body, staging)
         matches = await self._applier.run_replay(
@@ -546,11 +554,9 @@ class Replicator:
         """Store a message's batches, and reply once the downstream replicas have them."""
         message, replicated = request.message, self._replicated(request)
         # Rows are copied anyway, and would only keep the sender's memory in use.
-        body = None if any(batch.rows for batch in message.batches) else request.retain_floats()
-        shared = body is not None
-        if body is None:
-            body = np.frombuffer(request.body, dtype=np.float32)
-        payloads = replicated.split_body(message.batches, body)
+        kept = None if any(batch.rows for batch in message.batches) else request.retain_floats()
+        shared = kept is not None
+        payloads = replicated.split_body(message.batches, kept or request.floats())
         waiting: dict[int, Callable[[], bool]] = {}
         for batch, payload in zip(message.batches, payloads, strict=True):
             try:
@@ -561,6 +567,8 @@ class Replicator:
                 raise  # if this persists, the leader removes this replica from the chain
             except (Rejected, NotReady) as error:
                 log.debug("rejected a batch: %s", error)
+            else:
+                self._applier.write_rows([replicated.slices[batch.slice].backup.rows])
         if replicated.remote:
             self._applier.published.notify(message.table)  # for `PullBackup`
         acked: list[int] = []

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 20, "ec643f06f13c1457c730e49c0983914bf712da2daa1064821542b796a95a1ff2"
+STATES = 20, "574f4843561c9728301b1e2ab089e0d9cec5c4881a016f06e20931cef4f27751"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
