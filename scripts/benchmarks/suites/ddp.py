@@ -70,11 +70,16 @@ class Ranks(Contender):
         await asyncio.gather(*(process.wait_idle() for process in self._processes))
 
 
-def join_group(torch: Any, rendezvous: str, rank: int, ranks: int = PEERS) -> None:
-    """Set up this process as a rank with one thread, and wait for the other ranks."""
+def use_one_thread(torch: Any) -> None:
+    """Set up this process for training as fast as it can on one core."""
     keep_freed_memory()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
+
+
+def join_group(torch: Any, rendezvous: str, rank: int, ranks: int = PEERS) -> None:
+    """Set up this process as a rank with one thread, and wait for the other ranks."""
+    use_one_thread(torch)
     torch.distributed.init_process_group("gloo", rendezvous, TIMEOUT, world_size=ranks, rank=rank)
 
 
@@ -107,7 +112,7 @@ class Rank:
         self._recipe, self._dataset = task.recipe, task.dataset
         module = build_network(torch, task.model, task.model.initial_weights(task.recipe.seed))
         self._module = self._network = module.to(memory_format=getattr(torch, layout))
-        self._optimizer = _fused_optimizer(torch, list(module.parameters()), task.recipe.train)
+        self._optimizer = fused_optimizer(torch, list(module.parameters()), task.recipe.train)
         if self._is_local:  # without a warm-up, post-local SGD never averages gradients
             averagers = load("torch.distributed.algorithms.model_averaging.averagers")
             self._optimizer = load("torch.distributed.optim").PostLocalSGDOptimizer(
@@ -193,7 +198,7 @@ class Rank:
         return self._torch.nn.functional.cross_entropy(network(x).reshape(len(y), -1), y)
 
 
-def _fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
+def fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
     """Return PyTorch's single-pass implementation of a recipe's optimizer."""
     name, rate = train.optimizer, 0.0005 if train.optimizer.startswith("adam") else 0.01
     common = {"lr": rate, "weight_decay": train.weight_decay, "fused": True}
@@ -204,7 +209,8 @@ def _fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> A
     return adam(parameters, betas=(train.beta1, train.beta2), **common)
 
 
-def _load_task(recipe: str, sets: list[str]) -> RecipeTask:
+def load_task(recipe: str, sets: list[str]) -> RecipeTask:
+    """Return a recipe with its model and data; ``sets`` are as for ``--set``."""
     config = load_recipe(recipe, sets=sets).config
     return RecipeTask(config, load_dataset(config.data))
 
@@ -219,7 +225,7 @@ class TunedRank:
         self, recipe: str, options: list[str], buckets: Sequence[float | None] = (None,)
     ) -> Prepared:
         """Build a recipe's model; select the fastest layout, execution mode and bucket size."""
-        task = _load_task(recipe, options)
+        task = load_task(recipe, options)
         self._batch_size, self._seconds = task.recipe.train.batch_size, math.inf
         network = build_network(self._library.api, task.model, task.model.initial_weights(0))
         # The layout is that of convolutions' weights, so it is the same for any other model.
@@ -278,7 +284,7 @@ def main() -> None:
     """Run one rank of ``slowlink``: train, or time ``timed_steps``. Argument and result are JSON."""
     job, library = json.loads(sys.argv[1]), Torch()
     join_group(library.api, job["rendezvous"], job["rank"])
-    rank = Rank(library, _load_task(job["recipe"], job["sets"]), job["method"], job["options"])
+    rank = Rank(library, load_task(job["recipe"], job["sets"]), job["method"], job["options"])
     if count := job["timed_steps"]:
         rank.time(WARMUP_STEPS)
     print(json.dumps({"seconds": rank.time(count)} if count else {"curve": rank.train()}))

@@ -23,6 +23,7 @@ from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.ddp import Ranks, rank_role
 from scripts.benchmarks.suites.jobs import Job, prepare_jobs, set_options
+from scripts.benchmarks.suites.lan_script import training_script
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import INTERFACE, Network, equal_links, open_network
 from scripts.benchmarks.suites.steady_run import (
@@ -69,6 +70,7 @@ class Scenario:
         hosts: The number of hosts.
         half_speed: Whether the last host runs at half speed.
         traffic: Whether the rows compare bytes instead of speed.
+        script: Whether our side is a PyTorch script instead of the built-in model.
     """
 
     name: str
@@ -80,6 +82,7 @@ class Scenario:
     hosts: int = 2
     half_speed: bool = False
     traffic: bool = False
+    script: bool = False
 
     def case(self, side: str) -> Case:
         """Return the case that compares ``side`` with `OURS`."""
@@ -100,6 +103,8 @@ def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
         Scenario("lenet/1gbit", lenet, untargeted, (0.25, 25), compiled=True),
         Scenario("mlp/2.5gbit", mlp, untargeted, rate=2.5e9),
         Scenario("mlp/10gbit", mlp, untargeted, rate=10e9),
+        Scenario("script/1gbit", mlp, {DDP: 0.9}, script=True),
+        Scenario("script/half-speed", mlp, {DDP: 1.15}, half_speed=True, script=True),
         Scenario("mlp/half-speed", mlp, {DDP: 1.15, ONE_HOST: 1.0}, half_speed=True),
         *(
             Scenario(
@@ -139,6 +144,10 @@ async def _compare(
             return await _steady_costs(run, periods, network)
 
     async def all_hosts(job: Job) -> Costs:
+        if scenario.script:
+            started = training_script(network, job, settings.device)
+            async with started as (run, groups), _slowed(scenario, *groups):
+                return await _steady_costs(run, periods, network)
         async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
             await cluster.start()
             last = cluster.peers[len(links) - 1].process.pid
@@ -219,8 +228,8 @@ async def sample_progress(
 
 
 @contextlib.asynccontextmanager
-async def _slowed(scenario: Scenario, group: int) -> AsyncIterator[None]:
-    """If the scenario has a host at half speed, stop its process group for half of the time.
+async def _slowed(scenario: Scenario, *groups: int) -> AsyncIterator[None]:
+    """If the scenario has a host at half speed, stop its process groups for half of the time.
 
     A busy process on the same core would not do: it takes less from a side that has more threads.
     """
@@ -231,13 +240,15 @@ async def _slowed(scenario: Scenario, group: int) -> AsyncIterator[None]:
             while scenario.half_speed:
                 started = time.monotonic()
                 await asyncio.sleep(RUN_SECONDS)
-                os.killpg(group, signal.SIGSTOP)
+                for group in groups:
+                    os.killpg(group, signal.SIGSTOP)
                 stopped = time.monotonic()
                 credit += stopped - started
                 try:
                     await asyncio.sleep(credit)
                 finally:
-                    os.killpg(group, signal.SIGCONT)
+                    for group in groups:
+                        os.killpg(group, signal.SIGCONT)
                 credit -= time.monotonic() - stopped
 
     task = asyncio.create_task(throttle())

@@ -1,0 +1,64 @@
+"""Trains a recipe's model as a PyTorch script, on the hosts of the suite ``lan``.
+
+This file is also that script. Its model, optimizer and minibatches are those of the baseline in `ddp`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sys
+from collections.abc import AsyncIterator
+
+from scripts.benchmarks.harness.commands import OUTPUT, Command
+from scripts.benchmarks.harness.frameworks import load
+from scripts.benchmarks.suites.ddp import fused_optimizer, load_task, use_one_thread
+from scripts.benchmarks.suites.jobs import Job, set_options
+from scripts.benchmarks.suites.kernels.torch_network import build_network
+from scripts.benchmarks.suites.slowlink.cluster import Cluster
+from scripts.benchmarks.suites.slowlink.network import Network
+from scripts.benchmarks.suites.steady_run import EPOCHS
+
+MINIBATCHES = 16
+"""The script prepares this many minibatches in advance and repeats them, as the baseline does."""
+
+
+@contextlib.asynccontextmanager
+async def training_script(
+    network: Network, job: Job, device: str
+) -> AsyncIterator[tuple[Command, list[int]]]:
+    """Start a shard and a worker on each host; yield the driver and the last host's process IDs."""
+    script, hosts = (__file__, job.recipe, *set_options(job.overrides)), network.hosts
+    async with Cluster(network, ["shard"] * len(hosts), device, {}) as cluster:
+        await cluster.start()
+        options = f"--output={OUTPUT}", f"--set=cluster.min_workers={len(hosts)}"
+        driver = hosts[0].running("paramserver", "run", *options, *cluster.join_options, *script)
+        run = await cluster.enter_async_context(driver)
+        for host in hosts:
+            options = f"--name={host.name}-worker", f"--listen={host.address}:0"
+            worker = host.running("paramserver", "worker", *options, *cluster.join_options, *script)
+            last = await cluster.enter_async_context(worker)
+        yield run, [cluster.peers[len(hosts) - 1].process.pid, last.process.pid]
+
+
+def main() -> None:
+    """Train until killed. The arguments are the recipe and its overrides."""
+    torch, task = load("torch"), load_task(sys.argv[1], sys.argv[2:])
+    use_one_thread(torch)
+    model = build_network(torch, task.model, task.model.initial_weights(task.recipe.seed))
+    optimizer = fused_optimizer(torch, list(model.parameters()), task.recipe.train)
+    size, minibatches = task.recipe.train.batch_size, []
+    for start in itertools.islice(range(0, task.dataset.examples - size + 1, size), MINIBATCHES):
+        x, y = task.dataset.buffers(size)
+        task.dataset.minibatch(task.recipe.seed, 0, start, start + size, x, y)
+        minibatches.append((torch.from_numpy(x), torch.from_numpy(y).long().reshape(-1)))
+    run = load("paramserver.torch").prepare(model, optimizer)
+    for step in run.steps(EPOCHS):
+        optimizer.zero_grad()
+        for x, y in run.split(minibatches[step % len(minibatches)]):
+            run.backward(torch.nn.functional.cross_entropy(model(x).reshape(len(y), -1), y))
+        optimizer.step()
+
+
+if __name__ == "__main__":
+    main()
