@@ -4,11 +4,12 @@
     curl -O https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
     paramserver run --peers 2 examples/finetune_gpt2.py input.txt --lora
 
-Each paragraph is one example. With --lora, only the adapters are stored on the shards and sent.
+Each paragraph is one example. With --lora, only the gradients of the adapters are sent.
 The result loads with `AutoModelForCausalLM.from_pretrained`, or `PeftModel.from_pretrained`.
 """
 
 import argparse
+import math
 from pathlib import Path
 
 import torch
@@ -38,9 +39,10 @@ def main():
     """Fine-tune the model, and save it."""
     args = parse_arguments()
     torch.manual_seed(0)
-    tokenizer = AutoTokenizer.from_pretrained(args.model)
+    with paramserver.torch.host_first():  # one worker on each machine downloads the files
+        tokenizer = AutoTokenizer.from_pretrained(args.model)
+        model = AutoModelForCausalLM.from_pretrained(args.model)
     tokenizer.pad_token = tokenizer.eos_token
-    model = AutoModelForCausalLM.from_pretrained(args.model)
     if args.lora:
         from peft import LoraConfig, get_peft_model
 
@@ -70,18 +72,23 @@ def main():
     scheduler = get_linear_schedule_with_warmup(optimizer, args.steps // 10, args.steps)
 
     model.train()
-    run = paramserver.torch.prepare(model, optimizer, loader, scheduler, clip_norm=1.0)
-    for batch in run.batches(max_steps=args.steps):
-        optimizer.zero_grad()
-        # The loss is a mean over the predicted tokens, and microbatches differ in their number.
-        tokens = (batch["labels"][:, 1:] != IGNORED).sum()
-        run.backward(model(**batch, use_cache=False).loss, weight=tokens)
-        optimizer.step()
-        scheduler.step()
+    run = paramserver.torch.prepare(model, optimizer, scheduler)
+    for _ in run.epochs(math.ceil(args.steps / len(loader))):
+        for batch in run.steps(loader):
+            optimizer.zero_grad()
+            for inputs in batch:
+                # The loss is a mean over the predicted tokens, and microbatches differ in their number.
+                tokens = (inputs["labels"][:, 1:] != IGNORED).sum()
+                run.backward(model(**inputs, use_cache=False).loss, weight=tokens)
+            torch.nn.utils.clip_grad_norm_(trained, 1.0)
+            optimizer.step()
+            scheduler.step()
+            if run.step + 1 == args.steps:
+                break
 
-    # Only one worker gets here, with the final weights.
-    model.save_pretrained(args.save_to)
-    tokenizer.save_pretrained(args.save_to)
+    if run.is_main:
+        model.save_pretrained(args.save_to)
+        tokenizer.save_pretrained(args.save_to)
 
 
 if __name__ == "__main__":

@@ -33,15 +33,18 @@ model = nn.Sequential(
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 10 * len(loader))
 
-run = paramserver.torch.prepare(model, optimizer, loader, scheduler, clip_norm=1.0)
-for x, y in run.batches(epochs=10):
-    optimizer.zero_grad()
-    loss = cross_entropy(model(x), y)
-    run.backward(loss)
-    optimizer.step()
-    scheduler.step()
-torch.save(model.state_dict(), "digits.pt")
+run = paramserver.torch.prepare(model, optimizer, scheduler)
+for _ in run.epochs(10):
+    for batch in run.steps(loader):
+        optimizer.zero_grad()
+        for x, y in batch:
+            run.backward(cross_entropy(model(x), y))
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        scheduler.step()
 
-with torch.no_grad():
-    predictions = model.eval()(images[1437:]).argmax(dim=1)
-print(f"accuracy {(predictions == labels[1437:]).float().mean():.3f}")
+if run.is_main:
+    torch.save(model.state_dict(), "digits.pt")
+    with torch.no_grad():
+        predictions = model.eval()(images[1437:]).argmax(dim=1)
+    print(f"accuracy {(predictions == labels[1437:]).float().mean():.3f}")

@@ -25,5 +25,5 @@ def test_a_run_that_never_recovers_pauses_until_the_end() -> None:
 
 
 def test_examples_that_are_not_in_the_weights_are_lost() -> None:
-    log = BEFORE + lines((11, 5, 45), (12, 6, 55), (13, 7, 65), (14, 11, 75))
+    log = BEFORE + lines((11, 5, 45), (12, 6, 55), (13, 7, 65), (14, 8, 75))
     assert under_kills(log, 10, 14, BATCH) == UnderKills(seconds=4 / 35, pause=0, lost=5)

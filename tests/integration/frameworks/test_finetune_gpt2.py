@@ -65,19 +65,20 @@ class Finetuning:
         members = status(driver)["members"].items()
         return {name: status(member["status"])["peer"]["sent"]["bytes"] for name, member in members}
 
-    def kill_a_worker_and_finish(self, steps: int) -> None:
+    def kill_a_worker_and_finish(self, steps: int, *, restarts: int) -> None:
         os.kill(self.gate.arrived()[0], signal.SIGKILL)
         self.gate.move(steps)
         code, result = self.running.finish(PATIENCE)
         assert code == 0, self.running.stderr
         assert (result["steps"], result["examples"]) == (steps, steps * BATCH_SIZE)
-        assert (result["replaced_peers"], result["restarts"]) == (1, 0)
+        assert (result["replaced_peers"], result["restarts"]) == (1, restarts)
 
 
 @contextmanager
 def finetune(directory: Path, peers: int, steps: int, *arguments: object) -> Iterator[Finetuning]:
     gate = Gate(directory / "gate", 1)
     command = ["run", "--json", *THREADS, "--workers", peers, "--output", "run", "--shards", 1]
+    command += ["--set", f"cluster.min_workers={peers}"]
     command += ["--set", "cluster.replicas=1", "--set", "checkpoint.every=3600", SCRIPT, *arguments]
     command += ["--steps", steps, "--batch-size", BATCH_SIZE, "--max-length", MAX_LENGTH]
     with Running("paramserver", *map(str, command), cwd=directory, **gate.env) as running:
@@ -104,7 +105,7 @@ def assert_has_final_weights(model: Any, directory: Path, names: set[str]) -> No
 def test_full(pretrained: str, text: Path, tmp_path: Path) -> None:
     with finetune(tmp_path, 2, 3, text, "--model", pretrained) as training:
         training.advance(1)
-        training.kill_a_worker_and_finish(3)
+        training.kill_a_worker_and_finish(3, restarts=0)
     saved = tmp_path / "finetuned-gpt2"
     before = mean_loss(AutoModelForCausalLM.from_pretrained(pretrained), saved, text)
     model = AutoModelForCausalLM.from_pretrained(saved)
@@ -121,7 +122,7 @@ def test_lora(pretrained: str, text: Path, tmp_path: Path) -> None:
         first = training.sent_bytes()
         training.advance(6)
         last = training.sent_bytes()
-        training.kill_a_worker_and_finish(8)
+        training.kill_a_worker_and_finish(8, restarts=1)  # no other worker has the state
     saved = tmp_path / "finetuned-gpt2"
     base = AutoModelForCausalLM.from_pretrained(pretrained)
     before = mean_loss(base, saved, text)

@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -283,20 +284,43 @@ def test_run_beyond_the_limits_of_the_autoscaler_is_refused(tmp_path: Path) -> N
         assert re.fullmatch(".* at most 2: .* autoscaler's max_workers .*\n", done.stderr)
 
 
+PYTORCH_SETUP = """
+import torch
+from torch.nn.functional import mse_loss
+
+torch.manual_seed(0)
+model, batches = torch.nn.Linear(4, 1), [(torch.randn(31, 4), torch.randn(31, 1)) for _ in range(50)]
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+"""
+PYTORCH_LOOP = """
+import paramserver.torch
+from tests.harness.gate import gate
+
+run = paramserver.torch.prepare(model, optimizer)
+for batch in run.steps(batches):
+    optimizer.zero_grad()
+    for x, y in batch:
+        gate(run.step)
+        run.backward(mse_loss(model(x), y))
+    optimizer.step()
+if run.is_main:
+    torch.save(model.state_dict(), "final.pt")
+print("the end")
+"""
+
+
 def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
     manager: RayManager, tmp_path: Path
 ) -> None:
     torch = pytest.importorskip("torch")
-    from tests.integration.frameworks import torch_models as models
-
     gate = Gate(tmp_path / "gate", 6)
     script = tmp_path / "train.py"  # the actors inherit neither this directory nor its variables
     script.write_text(
-        f"import os, runpy, sys\nos.environ.update({gate.env!r})\nsys.path.append({str(ROOT)!r})\n"
-        f"runpy.run_path({models.__file__!r}, run_name='__main__')\nprint('the end')\n"
+        f"import os, sys\nos.environ.update({gate.env!r})\nsys.path.append({str(ROOT)!r})\n"
+        f"{PYTORCH_SETUP}{PYTORCH_LOOP}"
     )
     options = ("--json", "--on", "ray", "--workers", "2", "--output", "out")
-    command = ("paramserver", "run", *options, "train.py", "mlp")
+    command = ("paramserver", "run", *options, "--set", "cluster.min_workers=2", "train.py")
     with Running(
         *command, cwd=tmp_path, prefix=manager.sandbox.prefix, **manager.environment
     ) as running:
@@ -307,7 +331,11 @@ def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
         code, result = running.finish(START_TIMEOUT)
     assert (code, result["steps"], result["examples"]) == (0, 50, 1550), running.stderr
     assert running.stderr.count("the end\n") == 1
-    reference = models.build(models.MODELS["mlp"])
-    models.train_plain(reference)
-    assert models.largest_difference(torch.load(tmp_path / "final.pt"), reference.model) < 1e-4
+    plain = dict[str, Any]()
+    exec(PYTORCH_SETUP, plain)
+    for x, y in plain["batches"]:
+        plain["optimizer"].zero_grad()
+        plain["mse_loss"](plain["model"](x), y).backward()
+        plain["optimizer"].step()
+    torch.testing.assert_close(torch.load(tmp_path / "final.pt"), plain["model"].state_dict())
     wait_for(lambda: not manager.leftovers(), manager.leftovers, CLEANUP_TIMEOUT)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,8 +31,8 @@ IMAGES = 4096
 QUICK_BATCH = 16
 MAX_PAUSE = 1.0
 OURS, DDP, TORCHRUN, TORCHFT = "ours", "torch DDP", "torchrun", "torchft"
-REPLICAS = {"one-replica": (1, 1.0), "two-replicas": (2, 0.85)}
-"""The number of replicas, and the target against DDP."""
+SPEED_TARGET, MEMORY_TARGET = 0.97, 1 / 1.3
+"""The targets against DDP, for the throughput and for the memory of all processes."""
 
 
 class Model(NamedTuple):
@@ -46,8 +45,8 @@ class Model(NamedTuple):
     packages: tuple[str, ...] = ()
 
 
-Figure = tuple[Case, int, str]
-"""A case, our number of replicas in it, and its key in the result of `System.steady_state`."""
+Figure = tuple[Case, str]
+"""A case, and its key in the result of `System.steady_state`."""
 
 LONG_STEPS = Periods(warmup=Period(0.0, 2), window=Period(0.0, 4))
 MEMORY_STEPS = Periods(warmup=Period(0.0, 1), window=Period(0.0, 3))
@@ -70,18 +69,13 @@ async def _steady_state(
     model: Model, directory: Path, settings: Settings, reporter: Reporter
 ) -> None:
     """Report a model's throughput, and for the language models the peak memory."""
-    speed: list[Figure] = []
+    target = None if model is LORA else SPEED_TARGET
+    speed = [(Case(f"{model.name}/speed", "examples/s", 1.0, target=target), "seconds")]
     memory: list[Figure] = []
-    for name, (replicas, target) in REPLICAS.items():
-        if model is not LORA or replicas == 2:  # its table is only 0.6 MB
-            case = Case(f"{model.name}/{name}", "examples/s", 1.0)
-            speed.append(
-                (case if model is LORA else replace(case, target=target), replicas, "seconds")
-            )
     if model is not CNN:
-        speed.append((Case(f"{model.name}/worker-rss", "MB", target=1.0), 2, "worker"))
-        memory.append((Case(f"memory/{model.name}/worker", "MB", target=1.0), 2, "worker"))
-        memory.append((Case(f"memory/{model.name}/total", "MB"), 2, "total"))
+        speed.append((Case(f"{model.name}/worker-rss", "MB", target=1.0), "worker"))
+        memory.append((Case(f"memory/{model.name}/worker", "MB", target=1.0), "worker"))
+        memory.append((Case(f"memory/{model.name}/total", "MB", target=MEMORY_TARGET), "total"))
     speed, memory = ([f for f in rows if reporter.selects(f[0])] for rows in (speed, memory))
     if not (speed or memory) or not all(is_installed(name, reporter) for name in model.packages):
         return
@@ -105,12 +99,11 @@ async def _compare(
     """Report figures of the steady state against DDP's."""
     if not figures:
         return
-    systems = {f"{n} replicas": System(workload, n) for _, n, _ in figures}
-    systems[DDP] = System(workload._replace(system="ddp"))
+    systems = {OURS: System(workload), DDP: System(workload._replace(system="ddp"))}
     runs = {name: partial(system.steady_state, periods) for name, system in systems.items()}
     results = await alternate(reporter, runs, rounds)
-    for case, replicas, key in figures:
-        ours, other = ([r[key] for r in results[name]] for name in (f"{replicas} replicas", DDP))
+    for case, key in figures:
+        ours, other = ([r[key] for r in results[name]] for name in (OURS, DDP))
         reporter.add_costs(case, ours, other, DDP)
 
 
@@ -119,7 +112,7 @@ async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> Non
     pause = Case("kills/pause", "s", target=1.0)
     goodput = {
         TORCHRUN: Case("kills/goodput/torchrun", "examples/s", 1.0, target=1.15),
-        TORCHFT: Case("kills/goodput/torchft", "examples/s", 1.0),
+        TORCHFT: Case("kills/goodput/torchft", "examples/s", 1.0, target=1.0),
     }
     goodput = {name: case for name, case in goodput.items() if reporter.selects(case)}
     if TORCHFT in goodput and (settings.quick or not is_installed(TORCHFT, reporter)):

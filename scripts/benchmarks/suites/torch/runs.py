@@ -83,11 +83,9 @@ class System:
 
     Attributes:
         settings: The script's settings; `Settings.system` selects the launcher.
-        replicas: The number of replicas under `paramserver run`, which otherwise has its defaults.
     """
 
     settings: script.Settings
-    replicas: int = 2
     _rounds: int = 0
 
     def script(self, **changes: Any) -> tuple[str, str]:
@@ -98,11 +96,7 @@ class System:
 
     def paramserver_command(self, *options: str) -> list[str]:
         """Return the command that trains the script with paramserver."""
-        own = (
-            f"--peers={PEERS}",
-            f"--set=cluster.replicas={self.replicas}",
-            f"--output={OUTPUT}-own",
-        )
+        own = f"--peers={PEERS}", f"--output={OUTPUT}-own"
         return ["paramserver", "run", *own, *options, *self.script()]
 
     @contextlib.asynccontextmanager
@@ -175,6 +169,5 @@ def under_kills(lines: Sequence[Event], start: float, stop: float, batch: int) -
     return UnderKills(
         seconds=(stop - start) / max(events[-1]["examples"] - before[-1]["examples"], 1),
         pause=max(b - a for a, b in pairwise(times)) - usual,
-        # A joining worker measures its speed on the current weights under a later step's number.
-        lost=min(event["step"] * batch - event["examples"] for event in events[-3:]),
+        lost=events[-1]["step"] * batch - events[-1]["examples"],
     )

@@ -83,7 +83,6 @@ class Workload:
         torch.manual_seed(1)
         self.settings, self.dataset = settings, Examples(settings.data)
         self._has_images = settings.model in ("mlp", "cnn")
-        self.clip_norm = None if self._has_images else 1.0
         self.model = {"mlp": self._mlp, "cnn": self._cnn}.get(
             settings.model, self._language_model
         )()
@@ -142,6 +141,12 @@ class Workload:
         loss = self.torch.nn.functional.cross_entropy(logits, indices % 10)
         return loss + self.model.ledger[indices].mean() if faults else loss
 
+    def update(self) -> None:
+        """Apply the step's gradient, which is clipped for the language models."""
+        if not self._has_images:
+            self.torch.nn.utils.clip_grad_norm_(self.trained, 1.0, foreach=True)
+        self.optimizer.step()
+
     def share(self, rank: int, ranks: int) -> Any:
         """Return a function from a step to one rank's share of its batch."""
         torch, size = self.torch, self.settings.batch
@@ -168,11 +173,14 @@ def train_with_paramserver(settings: Settings) -> None:
     work = Workload(settings)
     loader = work.torch.utils.data.DataLoader(work.dataset, settings.batch, shuffle=True)
     prepare = importlib.import_module("paramserver.torch").prepare
-    run = prepare(work.model, work.optimizer, loader, clip_norm=work.clip_norm)
-    for batch in run.batches(epochs=1000):
-        work.optimizer.zero_grad()
-        run.backward(work.loss(work.model, run.step, *batch))
-        work.optimizer.step()
+    run = prepare(work.model, work.optimizer)
+    for _ in run.epochs(1000):
+        for batch in run.steps(loader):
+            work.optimizer.zero_grad()
+            for indices, inputs in batch:
+                loss = work.loss(work.model, run.step, indices, inputs)
+                run.backward(loss, weight=len(indices))
+            work.update()
 
 
 def train_with_torchrun(settings: Settings) -> None:
@@ -219,9 +227,7 @@ def train_with_ddp(settings: Settings) -> None:
     for step in itertools.count(first):
         work.optimizer.zero_grad()
         work.loss(network, step, *share(step)).backward()
-        if work.clip_norm is not None:
-            torch.nn.utils.clip_grad_norm_(work.trained, work.clip_norm, foreach=True)
-        work.optimizer.step()
+        work.update()
         if has_faults and rank == 0 and (step + 1) % CHECKPOINT_INTERVALS[settings.model] == 0:
             torch.save(work.state() | {"step": step + 1}, checkpoint.with_suffix(".new"))
             checkpoint.with_suffix(".new").replace(checkpoint)
