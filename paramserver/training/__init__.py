@@ -59,8 +59,8 @@ if TYPE_CHECKING:
     )
     from paramserver.training.replica.collective import Collective
     from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
-    from paramserver.training.replica.replica import Replica
-    from paramserver.training.replica.role import ReplicaRole
+    from paramserver.training.replica.replica import ScriptReplica
+    from paramserver.training.replica.role import ScriptRole
     from paramserver.training.result import RESULT_FILE, Result
     from paramserver.training.task import (
         FULL_BATCH,

@@ -11,12 +11,12 @@ from unittest import mock
 import pytest
 
 from paramserver.scheduler.messages import SetWorkerEnabled
-from paramserver.training.replica.replica import Replica
+from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate, simulate_scenario
 from tests.harness.simulation.scripts import ScriptRun, ScriptScenario, State, script_spec
 
 SHARD, WORKER = (True, False), (False, True)
-Disturbance = Callable[[ScriptRun, Replica, int], Awaitable[str | None]]
+Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def train(disturb: Disturbance, workers: int = 2, steps: int = 4, **changes: Any
     )
     scenario = ScriptScenario((SHARD, *[WORKER] * workers), spec, steps, 0.01, limits=())
 
-    async def before_collective(run: ScriptRun, replica: Replica, state: State) -> str:
+    async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
         runs.append(run)
         return await disturb(run, replica, state.step) or f"step {state.step}"
 
@@ -56,7 +56,7 @@ def messages(run: ScriptRun) -> str:
 
 
 def test_worker_that_takes_another_path_is_told_both_places() -> None:
-    async def diverge(run: ScriptRun, replica: Replica, step: int) -> str | None:
+    async def diverge(run: ScriptRun, replica: ScriptReplica, step: int) -> str | None:
         if step != 2 or replica.is_main:
             return None
         run.expelled.add(run.loop.running().name)
@@ -73,7 +73,7 @@ def test_worker_that_takes_another_path_is_told_both_places() -> None:
 def test_worker_that_keeps_others_waiting_is_named_and_only_later_evicted(
     seconds: float, is_evicted: bool
 ) -> None:
-    async def sleep(run: ScriptRun, replica: Replica, step: int) -> None:
+    async def sleep(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         if step == 2 and not replica.is_main and not run.expelled:
             run.expelled.add(run.loop.running().name)
             await asyncio.sleep(seconds)
@@ -85,7 +85,7 @@ def test_worker_that_keeps_others_waiting_is_named_and_only_later_evicted(
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_silent_worker_is_evicted_only_if_another_waits(workers: int) -> None:
-    async def hold_the_gil(run: ScriptRun, replica: Replica, step: int) -> None:
+    async def hold_the_gil(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         if step == 2 and not run.expelled:
             loop, process = run.loop, run.loop.running()
             run.expelled.add(process.name)
@@ -101,7 +101,7 @@ def test_shares_follow_lasting_differences_of_speed(
 ) -> None:
     last: dict[str, int] = {}
 
-    async def watch(run: ScriptRun, replica: Replica, step: int) -> None:
+    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         last[run.loop.running().name] = len(replica.share(replica.microbatches))
 
     train(watch, steps=16, work=1.0, speeds=speeds, elastic=True)
@@ -111,7 +111,7 @@ def test_shares_follow_lasting_differences_of_speed(
 def test_disabled_worker_stays_a_replica_without_microbatches() -> None:
     last: dict[str, int] = {}
 
-    async def disable(run: ScriptRun, replica: Replica, step: int) -> None:
+    async def disable(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         last[name := run.loop.running().name] = len(replica.share(2))
         peer = run.cluster.member(name).peer
         if step == 0 and peer is not None:

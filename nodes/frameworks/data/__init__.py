@@ -8,16 +8,16 @@ imports no framework; `nodes.frameworks.torch.loading` adds PyTorch's ``DataLoad
 - `probes` summarizes a batch, so that workers with different data can be told apart.
 """
 
-from nodes.frameworks.data.batches import Examples, Part, split_batch
+from nodes.frameworks.data.batches import Part, StepExamples, split_batch
 from nodes.frameworks.data.probes import Probe, probe_repeated, summarize
-from nodes.frameworks.data.sources import Predict, Source, check_data, open_source
+from nodes.frameworks.data.sources import BatchSource, Predict, check_data, open_source
 
 __all__ = [
-    "Examples",
+    "BatchSource",
     "Part",
     "Predict",
     "Probe",
-    "Source",
+    "StepExamples",
     "check_data",
     "open_source",
     "probe_repeated",

@@ -30,7 +30,7 @@ class Part(NamedTuple):
     seed: int
 
 
-class Examples(Protocol):
+class StepExamples(Protocol):
     """The batch of one step.
 
     Attributes:
@@ -52,7 +52,7 @@ class Examples(Protocol):
         """Summarize the whole batch, as loaded under ``seed``. This may load it several times."""
 
 
-def split_batch(batch: Any, framework: Framework) -> Examples:
+def split_batch(batch: Any, framework: Framework) -> StepExamples:
     """Return the examples of a batch that is already collated."""
     return _Collated(batch, framework)
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from nodes.frameworks.data.batches import Examples, Part, split_batch
+from nodes.frameworks.data.batches import Part, StepExamples, split_batch
 from nodes.frameworks.data.probes import Probe
 from nodes.frameworks.state import Framework, Generators, decode, encode
 from paramserver.errors import UserError
@@ -46,7 +46,7 @@ class _Mark(NamedTuple):
     position: bytes | None = None
 
 
-class Source:
+class BatchSource:
     """One pass over an iterable of batches.
 
     Args:
@@ -64,7 +64,7 @@ class Source:
         if not isinstance(data, Iterator):
             with contextlib.suppress(TypeError, NotImplementedError):
                 self.length = len(data)
-        self._iterator: Iterator[Examples] | None = None
+        self._iterator: Iterator[StepExamples] | None = None
         self._drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
         self._recent: deque[Probe] = deque(maxlen=2 * MAX_MARK_INTERVAL)
@@ -74,7 +74,7 @@ class Source:
         dataset = None if getattr(data, "num_workers", 0) else getattr(data, "dataset", None)
         self._stateful = next((x for x in (data, dataset) if hasattr(x, "load_state_dict")), None)
 
-    def next(self) -> Examples | None:
+    def next(self) -> StepExamples | None:
         """Draw the next batch as a ``for`` loop would, or return None at the end."""
         generators, index = self._generators, self._drawn
         before, state = generators.checksum(), generators.get()
@@ -123,11 +123,11 @@ class Source:
         if not isinstance(self.data, Iterator):
             self._iterator = None
 
-    def _open(self) -> Iterator[Examples]:
+    def _open(self) -> Iterator[StepExamples]:
         """Begin to iterate."""
         return (split_batch(batch, self._framework) for batch in self.data)
 
-    def _identify(self, examples: Examples) -> Probe:
+    def _identify(self, examples: StepExamples) -> Probe:
         """Return the summary by which a replay is verified. It is computed for every batch."""
         return examples.probe(0)
 
@@ -140,7 +140,7 @@ class Source:
             "from an earlier pass, or give the data state_dict() and load_state_dict()"
         )
 
-    def _draw(self) -> Examples | None:
+    def _draw(self) -> StepExamples | None:
         with contextlib.ExitStack() as stack:
             if len(self._records) >= MAX_RECORDS and self._drawn > max(self._records):
                 stack.enter_context(self._generators.seeded((self._left or 0) ^ self._drawn))
@@ -221,13 +221,13 @@ def _is_indices(value: Any) -> bool:
     return type(value) is int or (isinstance(value, np.ndarray) and value.dtype.kind in "iu")
 
 
-_iterators: deque[Source] = deque(maxlen=2)
+_iterators: deque[BatchSource] = deque(maxlen=2)
 """The sources of the last iterators. A later pass over one of them continues to count its batches."""
 
 
 def open_source(
     data: Any, framework: Framework, generators: Generators, predict: Predict
-) -> Source:
+) -> BatchSource:
     """Begin a pass over any iterable of collated batches. Every worker loads each whole batch.
 
     Raises:
@@ -237,7 +237,7 @@ def open_source(
     for source in _iterators:
         if source.data is data:
             return source
-    source = Source(data, framework, generators)
+    source = BatchSource(data, framework, generators)
     if isinstance(data, Iterator):
         _iterators.append(source)
     return source

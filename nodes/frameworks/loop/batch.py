@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from nodes.frameworks.data import Examples, Part
+from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
 from nodes.frameworks.state import decode, encode
@@ -58,7 +58,7 @@ class Batch:
         size: The number of examples in the whole step.
     """
 
-    def __init__(self, run: Run, examples: Examples, *, compares_content: bool) -> None:
+    def __init__(self, run: Run, examples: StepExamples, *, compares_content: bool) -> None:
         self.size = examples.count
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content

@@ -15,7 +15,15 @@ from typing import Any, Generic, TypeVar
 
 import xxhash
 
-from nodes.frameworks.data import Examples, Part, Predict, Probe, Source, open_source, split_batch
+from nodes.frameworks.data import (
+    BatchSource,
+    Part,
+    Predict,
+    Probe,
+    StepExamples,
+    open_source,
+    split_batch,
+)
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import StepSummary, Total
 from nodes.frameworks.loop.batch import Batch
@@ -241,7 +249,7 @@ class Run(ABC):
                 self._end_epoch()
             script.compare(always=self._epochs_left == 1)
 
-    def _take_steps(self, loop: Loop, source: Source) -> Iterator[Any]:
+    def _take_steps(self, loop: Loop, source: BatchSource) -> Iterator[Any]:
         script, progress, started = self._script, self._script.progress, time.monotonic()
         left = source.length and source.length * self._epochs_left - loop.index
         script.group.report_length(
@@ -267,7 +275,7 @@ class Run(ABC):
             is_worth = len(loop.position) > 1 or time.monotonic() - started > CHECKPOINT_AFTER
             script.boundary((*loop.position, loop.index), checkpoint=is_last and is_worth)
 
-    def _resume_source(self, loop: Loop, data: Iterable[Any]) -> Source:
+    def _resume_source(self, loop: Loop, data: Iterable[Any]) -> BatchSource:
         """Open the data of a loop, at the loop's current index."""
         script, first = self._script, self.step - loop.index
 
@@ -341,7 +349,7 @@ class Run(ABC):
             raise UserError("iterate over a batch during its own step, not afterward or in advance")
         self._open_batch = batch
 
-    def _note(self, examples: Examples | None) -> bytes:
+    def _note(self, examples: StepExamples | None) -> bytes:
         """Return what the workers compare in a step: their generators, and now and then their data."""
         script = self._script
         if script.is_local:
@@ -386,7 +394,7 @@ class Run(ABC):
     def _gradients(self) -> Gradients:
         """Return the object that collects the gradients in the next loop over microbatches."""
 
-    def _open_source(self, data: Iterable[Any], predict: Predict) -> Source:
+    def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         return open_source(data, self._script.framework, self._script.generators, predict)
 
     def _evaluating(self) -> contextlib.AbstractContextManager[object]:
@@ -403,7 +411,7 @@ class Run(ABC):
 
 
 class _Numbers:
-    """Stands in for the `Source` of a loop over a range, whose position is the loop's index."""
+    """Stands in for the `BatchSource` of a loop over a range, whose position is the loop's index."""
 
     def __init__(self, numbers: range, start: int) -> None:
         self.length, self._numbers = len(numbers), iter(numbers[start:])

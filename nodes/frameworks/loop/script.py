@@ -25,7 +25,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from nodes.frameworks.data import Source
+from nodes.frameworks.data import BatchSource
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Group, LocalGroup, Total
 from nodes.frameworks.loop.drift import Drift
@@ -55,11 +55,11 @@ class Loop:
     position: Position
     index: int = 0
     children: int = 0
-    source: Source | None = None
+    source: BatchSource | None = None
 
 
 @dataclass
-class Progress:
+class Counters:
     """The counters that a worker must share with the others. They are saved with the script's state.
 
     Attributes:
@@ -91,7 +91,7 @@ class Script:
 
     def __init__(self, framework: Framework) -> None:
         self.framework, self.generators = framework, Generators(framework)
-        self.state, self.progress = ScriptState(framework), Progress()
+        self.state, self.progress = ScriptState(framework), Counters()
         self._group: Group = current_group() or LocalGroup()
         self.group: Group = self._group
         self.is_local = isinstance(self._group, LocalGroup)
@@ -128,7 +128,7 @@ class Script:
             if (path := self._group.join(description)) is not None:
                 self._snapshot = Snapshot.open(path, self.framework)
                 self._target, self.group = self._snapshot.loop["position"], LocalGroup()
-                self.progress = Progress(**self._snapshot.loop["progress"])
+                self.progress = Counters(**self._snapshot.loop["progress"])
         position = self._next_position()
         phase = self.progress.phases.setdefault(position, phase)
         if self._snapshot is not None and position != self._target:

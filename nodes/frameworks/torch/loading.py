@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from nodes.frameworks import data
-from nodes.frameworks.data import Examples, Part, Predict, Probe, Source
+from nodes.frameworks.data import BatchSource, Part, Predict, Probe, StepExamples
 from nodes.frameworks.state import Framework, Generators
 
 PROBED_EXAMPLES = 32
@@ -32,7 +32,7 @@ _Request = tuple["_Indices", Part, int]
 
 def open_source(
     loader: Any, framework: Framework, generators: Generators, predict: Predict
-) -> Source:
+) -> BatchSource:
     """Begin a pass over a ``DataLoader`` or any other iterable; see `data.open_source`."""
     plain = getattr(type(loader), "__iter__", None) is DataLoader.__iter__
     if not plain or isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
@@ -141,7 +141,7 @@ _probes: weakref.WeakKeyDictionary[Any, Probe] = weakref.WeakKeyDictionary()
 
 
 class _Indices:
-    """A batch that the sampler has drawn, and a link to the next one; see `Examples`."""
+    """A batch that the sampler has drawn, and a link to the next one; see `StepExamples`."""
 
     def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
         self._source, self.number = weakref.proxy(source), number
@@ -158,7 +158,7 @@ class _Indices:
         return probe
 
 
-class _Sampled(Source):
+class _Sampled(BatchSource):
     """One pass over a ``DataLoader`` with a batch sampler."""
 
     def __init__(
@@ -206,10 +206,10 @@ class _Sampled(Source):
         _probes[self.data] = data.probe_repeated(probes, _probes.get(self.data, probes[0]))
         return _probes[self.data]
 
-    def _identify(self, examples: Examples) -> Probe:
+    def _identify(self, examples: StepExamples) -> Probe:
         return Probe(examples.checksum, None)
 
-    def _open(self) -> Iterator[Examples]:
+    def _open(self) -> Iterator[StepExamples]:
         """Use the sampler and the generators in the same order as PyTorch's iterators do."""
         loader = self.data
         generator = loader.generator or torch.default_generator

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from nodes.frameworks.data import Predict, Source
+from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
 from nodes.frameworks.loop import Run
 from nodes.frameworks.torch.buffers import Buffers
@@ -197,7 +197,7 @@ class TorchRun(Run):
         )
         return self._collecting
 
-    def _open_source(self, data: Iterable[Any], predict: Predict) -> Source:
+    def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         self._find_tensors()
         return open_source(data, TORCH, self._script.generators, predict)
 

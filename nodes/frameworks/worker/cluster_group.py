@@ -24,7 +24,7 @@ from nodes.frameworks.group import SaveState
 from nodes.frameworks.messages import SETUP
 from paramserver.base import Floats, Span
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
-from paramserver.training import Collective, Replica, StepSummary, Total
+from paramserver.training import Collective, ScriptReplica, StepSummary, Total
 
 if TYPE_CHECKING:
     from nodes.frameworks.worker.peer import WorkerPeer
@@ -57,7 +57,7 @@ class ClusterGroup:
         self._tasks: set[asyncio.Task[None]] = set()
         self._save: SaveState | None = None
         self._start: Path | None = None
-        self._replica: Replica
+        self._replica: ScriptReplica
         self._collective: Collective
 
     @property

@@ -27,7 +27,7 @@ from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.peer import Peer, watch_lifeline
-from paramserver.training import Replica, ReplicaRole
+from paramserver.training import ScriptReplica, ScriptRole
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class WorkerPeer:
         self.settings: ScriptConfig
         self.files: WorkerFiles
         self._description: Description | None = None
-        self._replica: Replica | None = None
+        self._replica: ScriptReplica | None = None
         self._end: ScriptEnd | None = None
         self._ended = False
         self._leave_code: int | None = None
@@ -72,7 +72,7 @@ class WorkerPeer:
         self._reports = 0
         self._connected: Future[str] = Future()
         self._thread = threading.Thread(target=self._main, name="paramserver", daemon=True)
-        self._role = ReplicaRole(membership.run or "")
+        self._role = ScriptRole(membership.run or "")
         self._loop: asyncio.AbstractEventLoop
         self._link: DriverLink
         self._wake, self._accepted = asyncio.Event(), asyncio.Event()
@@ -141,7 +141,7 @@ class WorkerPeer:
 
     # The background thread
 
-    async def join(self, description: Description) -> Replica:
+    async def join(self, description: Description) -> ScriptReplica:
         """Describe the script to the driver, and join the other workers once it has accepted that."""
         self._description, self._role.device = description, description.device
         self._wake.set()
@@ -275,7 +275,7 @@ class WorkerPeer:
             self._accepted.set()
         return directive
 
-    async def _watch(self, replica: Replica) -> None:
+    async def _watch(self, replica: ScriptReplica) -> None:
         self.on_replica_end(await replica.ended())
 
     async def _drain(self, peer: Peer, end: ScriptEnd) -> None:

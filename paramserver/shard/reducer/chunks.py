@@ -34,7 +34,7 @@ REQUEST_BYTES = 1024
 """The memory that a stored request is assumed to take beside its body."""
 
 
-class Term(NamedTuple):
+class Summand(NamedTuple):
     """A sum, which is None for zeros. If it has a ``body``, its values are in that request body."""
 
     values: Values | None
@@ -50,7 +50,7 @@ class Addition(NamedTuple):
     """Stores the sum of one or two ``operands`` in ``out``. The caller releases them afterwards."""
 
     out: Values
-    operands: tuple[Term, ...]
+    operands: tuple[Summand, ...]
 
     def run(self) -> None:
         """Do the arithmetic; any thread may call this. NaN and infinity pass through."""
@@ -63,7 +63,7 @@ class Addition(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Chunk:
+class ReducedChunk:
     """One chunk of a collective.
 
     Attributes:
@@ -81,11 +81,11 @@ class Chunk:
 
     size: int
     parts: int = 0
-    sums: dict[int, tuple[Span, Term]] = field(default_factory=dict)
+    sums: dict[int, tuple[Span, Summand]] = field(default_factory=dict)
     members: set[int] | None = None
     notes: dict[int, bytes] = field(default_factory=dict)
-    restored: dict[int, Term] = field(default_factory=dict)
-    total: Term | None = None
+    restored: dict[int, Summand] = field(default_factory=dict)
+    total: Summand | None = None
     additions: list[Addition] = field(default_factory=list)
     adding: bool = False
     memory: int = 0
@@ -99,7 +99,7 @@ class Chunk:
         """Return True if all parts of a subtree have arrived."""
         return any(s.start <= span.start and span.stop <= s.stop for s, _ in self.sums.values())
 
-    def add(self, span: Span, new: Term, spare: Values | None, *, may_borrow: bool) -> None:
+    def add(self, span: Span, new: Summand, spare: Values | None, *, may_borrow: bool) -> None:
         """Store the sum of a subtree that is not covered, in place of any sums of parts of it.
 
         A sum is only ever added to its sibling in the reduction tree, which fixes the order of the
@@ -120,21 +120,21 @@ class Chunk:
         keeps_body = may_borrow and len(span) < self.parts
         self.sums[span.start] = span, new if keeps_body else self.own(new, spare)
 
-    def _combine(self, left: Term, right: Term, spare: Values | None) -> Term:
+    def _combine(self, left: Summand, right: Summand, spare: Values | None) -> Summand:
         if left.values is None or right.values is None:
             return right if left.values is None else left
         if spare is None:
-            return Term(np.concatenate((left.values, right.values)))
+            return Summand(np.concatenate((left.values, right.values)))
         out = left.values if left.body is None else right.values if right.body is None else spare
         self.additions.append(Addition(out, (left, right)))
-        return Term(out)
+        return Summand(out)
 
-    def own(self, term: Term, spare: Values | None) -> Term:
+    def own(self, term: Summand, spare: Values | None) -> Summand:
         """Return ``term``, or its copy in ``spare`` if it is in a request body."""
         if term.body is None or spare is None:
             return term
         self.additions.append(Addition(spare, (term,)))
-        return Term(spare)
+        return Summand(spare)
 
     def close(self) -> bool:
         """Close the chunk if that is possible now; return True if it was."""
@@ -148,7 +148,7 @@ class Chunk:
             self.total = self.sums[0][1]
             if not self.size:
                 notes = np.frombuffer(frame(self.notes[rank] for rank in members), np.uint8)
-                self.total = self._combine(self.total, Term(notes), None)
+                self.total = self._combine(self.total, Summand(notes), None)
         else:
             return False
         self.clear()
@@ -182,11 +182,11 @@ class Reduction:
     def __init__(self, limit: int) -> None:
         self.oldest = 0
         self._limit, self._memory = limit, 0
-        self._chunks: dict[tuple[int, int, int], Chunk] = {}
+        self._chunks: dict[tuple[int, int, int], ReducedChunk] = {}
         self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
         self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
 
-    def chunk(self, ref: ChunkRef, arriving: int) -> Chunk | None:
+    def chunk(self, ref: ChunkRef, arriving: int) -> ReducedChunk | None:
         """Return the chunk for a request with ``arriving`` bytes, or None if it has been dropped.
 
         Raises:
@@ -196,7 +196,7 @@ class Reduction:
         if ref.collective < self.oldest:
             return None
         chunk = self._chunks.get(key := (ref.collective, ref.signature, ref.number))
-        chunk = chunk or Chunk(ref.size)
+        chunk = chunk or ReducedChunk(ref.size)
         if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
             raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")
         if chunk.total is None and self._memory + arriving > self._limit:
@@ -207,7 +207,7 @@ class Reduction:
         self._chunks[key] = chunk
         return chunk
 
-    def contribute(self, chunk: Chunk, span: Span, parts: int, term: Term) -> None:
+    def contribute(self, chunk: ReducedChunk, span: Span, parts: int, term: Summand) -> None:
         """Add a subtree's sum to an open chunk, unless it is a duplicate.
 
         Raises:
@@ -223,19 +223,19 @@ class Reduction:
                 term.body.acquire()
             chunk.add(span, term, spare, may_borrow=may_borrow)
 
-    def restore(self, chunk: Chunk, rank: int, total: Term) -> None:
+    def restore(self, chunk: ReducedChunk, rank: int, total: Summand) -> None:
         """Record the total that a worker holds. The caller then checks that worker in."""
         spare = self._spare(chunk)
         if total.body is not None:
             total.body.acquire()
         chunk.restored[rank] = chunk.own(total, spare)
 
-    def _spare(self, chunk: Chunk) -> Values | None:
+    def _spare(self, chunk: ReducedChunk) -> Values | None:
         size = chunk.size  # few size classes keep the pool small, whatever the collectives' sizes
         return self._pool.empty(size_class(4 * size) // 4)[:size] if size else None
 
     @staticmethod
-    def check_in(chunk: Chunk, rank: int, live: list[int], note: bytes) -> None:
+    def check_in(chunk: ReducedChunk, rank: int, live: list[int], note: bytes) -> None:
         """Record that a worker has reached an open chunk."""
         chunk.notes[rank] = note
         chunk.members = set(live) if chunk.members is None else chunk.members.intersection(live)
@@ -249,7 +249,7 @@ class Reduction:
         signature, label = self._labels.get((ref.collective, main), (ref.signature, ""))
         return label if signature != ref.signature else None
 
-    def settle(self, ref: ChunkRef, chunk: Chunk) -> None:
+    def settle(self, ref: ChunkRef, chunk: ReducedChunk) -> None:
         """Close a chunk that a request has changed, if possible, and drop what that makes obsolete."""
         if chunk.close() and ref.collective > self.oldest:
             self.drop_before(ref.collective)

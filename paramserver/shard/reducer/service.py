@@ -14,7 +14,13 @@ from paramserver.config import is_subtree
 from paramserver.errors import BadMessage, Evicted, Moved
 from paramserver.rpc import HandlerResult, Request, Response, handles, size_class
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
-from paramserver.shard.reducer.chunks import Addition, Chunk, Reduction, Term, check_gathered
+from paramserver.shard.reducer.chunks import (
+    Addition,
+    ReducedChunk,
+    Reduction,
+    Summand,
+    check_gathered,
+)
 from paramserver.shard.reducer.messages import (
     MAX_INLINE_BYTES,
     AwaitTotal,
@@ -78,17 +84,17 @@ class Reducer:
             raise Moved(f"{self._me.name} has other chains for table {ref.table!r:.200}")
         return served.reduction
 
-    def _term(self, request: Request[Contribute | RestoreTotal]) -> Term:
+    def _term(self, request: Request[Contribute | RestoreTotal]) -> Summand:
         """Return a request's body, which the caller must release."""
         body, size = request.body, request.message.chunk.size
         if not body:
-            return Term(None)
+            return Summand(None)
         if not size:
-            return Term(np.frombuffer(bytes(body), np.uint8))
+            return Summand(np.frombuffer(bytes(body), np.uint8))
         if len(body) != 4 * size:
             raise BadMessage(f"the body has {len(body)} bytes, expected {4 * size}")
         held = HeldBody(self._bodies, size_class(len(body)), request.keep().release)
-        return Term(np.frombuffer(body, np.float32), held)
+        return Summand(np.frombuffer(body, np.float32), held)
 
     @handles(Contribute)
     def _contribute(self, request: Request[Contribute]) -> Response:
@@ -135,7 +141,7 @@ class Reducer:
         return self._long_poll(request, reduction, chunk)
 
     async def _long_poll(
-        self, request: Request[AwaitTotal], reduction: Reduction, chunk: Chunk
+        self, request: Request[AwaitTotal], reduction: Reduction, chunk: ReducedChunk
     ) -> Response:
         message, ref = request.message, request.message.chunk
 
@@ -146,11 +152,11 @@ class Reducer:
         await self._changes.until(has_reply, self._wait, str(ref.number))
         return _reply(message, reduction, chunk)
 
-    def _settle(self, reduction: Reduction, ref: ChunkRef, chunk: Chunk) -> None:
+    def _settle(self, reduction: Reduction, ref: ChunkRef, chunk: ReducedChunk) -> None:
         reduction.settle(ref, chunk)
         self._add(chunk, str(ref.number))
 
-    def _add(self, chunk: Chunk, topic: str) -> None:
+    def _add(self, chunk: ReducedChunk, topic: str) -> None:
         """Run a chunk's additions in order, on a thread if they are large, and announce its total."""
         if chunk.adding:
             return
@@ -166,7 +172,11 @@ class Reducer:
             self._changes.notify(topic)
 
     def _added(
-        self, chunk: Chunk, topic: str, count: int, running: asyncio.Future[None] | None = None
+        self,
+        chunk: ReducedChunk,
+        topic: str,
+        count: int,
+        running: asyncio.Future[None] | None = None,
     ) -> None:
         if running is not None:
             running.result()
@@ -183,7 +193,7 @@ def _run(additions: list[Addition]) -> None:
         addition.run()
 
 
-def _reply(message: AwaitTotal, reduction: Reduction, chunk: Chunk | None) -> Response:
+def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None) -> Response:
     """Return the total if it is ready.
 
     Raises:

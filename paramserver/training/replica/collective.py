@@ -46,7 +46,7 @@ END_LABEL = "the end of the script"
 
 
 class Call(NamedTuple):
-    """The arguments of `Replica.begin`, and the collective's number."""
+    """The arguments of `ScriptReplica.begin`, and the collective's number."""
 
     number: int
     label: str
@@ -112,7 +112,7 @@ class Collective:
 
         Raises:
             UserError: The main worker has begun a different collective, or the parts are too large.
-            ParamserverError: See `Replica`.
+            ParamserverError: See `ScriptReplica`.
         """
         session, layout = self._session, self._layout
         session.set_activity("ending" if self._call.label == END_LABEL else "waiting")

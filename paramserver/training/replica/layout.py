@@ -20,7 +20,7 @@ CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
 
 
-class Layout(NamedTuple):
+class ChunkLayout(NamedTuple):
     """The chunks of a collective's concatenated arrays. Chunk 0 gathers bytes, and so is empty.
 
     Attributes:
@@ -37,7 +37,7 @@ class Layout(NamedTuple):
 
 
 @lru_cache(maxsize=16)
-def layout_of(sizes: tuple[int, ...]) -> Layout:
+def layout_of(sizes: tuple[int, ...]) -> ChunkLayout:
     """Cut arrays of these sizes into chunks of equal size.
 
     More chunks overlap the two directions better, and spread over more shards, but each costs two
@@ -56,7 +56,7 @@ def layout_of(sizes: tuple[int, ...]) -> Layout:
         for number in chunks_of[-1]:
             start, stop = max(chunks[number].start, array.start), min(stops[number], array.stop)
             pieces[number].append((index, start - array.start, stop - array.start))
-    return Layout(arrays, chunks, pieces, chunks_of)
+    return ChunkLayout(arrays, chunks, pieces, chunks_of)
 
 
 def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:

@@ -30,10 +30,10 @@ class _Purpose(NamedTuple):
     outcome: Outcome | None = None
 
 
-class Replica:
+class ScriptReplica:
     """One incarnation of a script's worker, in one attempt of its run.
 
-    `ReplicaRole.join` creates it. Call all methods on the peer's event loop, except that any thread may
+    `ScriptRole.join` creates it. Call all methods on the peer's event loop, except that any thread may
     read the properties and call `share`. Once the replica has ended, each coroutine raises the reason:
 
     - `RunEnded`: the run is over, or this worker has left it. The process exits.

@@ -16,14 +16,14 @@ from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.training.context import PeerContext
 from paramserver.training.replica.interface import StateStore
-from paramserver.training.replica.replica import Replica
+from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.replica.session import Session
 from paramserver.training.worker.reporter import Reporter
 
 log = logging.getLogger(__name__)
 
 
-class ReplicaRole:
+class ScriptRole:
     """Lets a script join the run named ``run``; implements `paramserver.training.context.Role`.
 
     Attributes:
@@ -37,7 +37,7 @@ class ReplicaRole:
         self.device = ""
         self._peer: PeerContext | None = None
         self._session: Session | None = None
-        self._replica: Replica | None = None
+        self._replica: ScriptReplica | None = None
         self._joining = self._leaving = False
         self._changes = Notifier()
 
@@ -74,7 +74,7 @@ class ReplicaRole:
         finally:
             await cancel_and_wait(heartbeats)
 
-    async def join(self, store: Callable[[RunSpec], StateStore]) -> Replica:
+    async def join(self, store: Callable[[RunSpec], StateStore]) -> ScriptReplica:
         """Wait for the run, join it, and fetch the state to start from. Call this once.
 
         Until it has a state, the worker follows the run from attempt to attempt, and joins again if it
@@ -128,7 +128,7 @@ class ReplicaRole:
             await self._session.close()
 
 
-async def _start(session: Session, store: StateStore) -> Replica:
+async def _start(session: Session, store: StateStore) -> ScriptReplica:
     """Wait until the scheduler lets a worker start, and fetch its state."""
     await session.until(lambda: session.state.start)
     plan = session.state.start
@@ -147,4 +147,4 @@ async def _start(session: Session, store: StateStore) -> Replica:
 
     session.spawn(fetch())
     await session.until(lambda: start)
-    return Replica(session, store, plan, start[0])
+    return ScriptReplica(session, store, plan, start[0])

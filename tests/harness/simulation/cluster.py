@@ -20,7 +20,7 @@ from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.replica.role import ReplicaRole
+from paramserver.training.replica.role import ScriptRole
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticBackend
@@ -63,7 +63,7 @@ class Member:
         """How many times faster than `Cluster.work` it computes."""
         self.process = Process(name)
         self.peer: Peer | None = None
-        self.role: WorkerRole | ReplicaRole | None = None
+        self.role: WorkerRole | ScriptRole | None = None
         self.document: StatusStub | None = None
         self.starts = 0
         self.down = False
@@ -102,7 +102,7 @@ class Member:
                 return
 
     async def _serve(self, peer: Peer, ended: asyncio.Event) -> None:
-        if self._cluster.script is not None and isinstance(self.role, ReplicaRole):
+        if self._cluster.script is not None and isinstance(self.role, ScriptRole):
             work = self._cluster.script(self.role)
         elif self._cluster.service is not None and self.shard:
             work = self._cluster.service(self, peer)
@@ -150,7 +150,7 @@ class Member:
 
         is_candidate = self.shard or self.worker
         if self.worker:
-            self.role = ReplicaRole("run") if cluster.script else WorkerRole(ArithmeticBackend())
+            self.role = ScriptRole("run") if cluster.script else WorkerRole(ArithmeticBackend())
         self.peer = Peer(
             cluster.config_of(self.name),
             me,
@@ -236,7 +236,7 @@ class Cluster:
         """The shards' ``cluster.storage``."""
         self.service: Callable[[Member, Peer], Coroutine[None, None, None]] | None = None
         """Runs beside each shard's peer."""
-        self.script: Callable[[ReplicaRole], Coroutine[None, None, None]] | None = None
+        self.script: Callable[[ScriptRole], Coroutine[None, None, None]] | None = None
         """If set, each worker executes it instead of training a recipe."""
         self.host_port = 0
         """A fixed port lets the host restart at the same address."""

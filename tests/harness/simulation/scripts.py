@@ -37,8 +37,8 @@ from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
 from paramserver.training.replica.interface import SavedState, StepSummary, Total
 from paramserver.training.replica.layout import layout_of
-from paramserver.training.replica.replica import Replica
-from paramserver.training.replica.role import ReplicaRole
+from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.replica.role import ScriptRole
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.faults import KINDS, TERMINATE, Fault, inject
@@ -312,7 +312,7 @@ class ScriptRun:
                 raise InvariantViolation(f"the run has {result.status}: {result.error}")
             self.events["stops"] += 1
 
-    async def work(self, role: ReplicaRole) -> None:
+    async def work(self, role: ScriptRole) -> None:
         """Execute the script in a worker. Its process restarts after an error."""
         try:
             replica = await role.join(partial(Store, self))
@@ -325,7 +325,7 @@ class ScriptRun:
                 self.loop.violations.append(f"a script has failed: {error}")
             self.errors[self.loop.running().name] = str(error)
 
-    async def _script(self, replica: Replica) -> None:
+    async def _script(self, replica: ScriptReplica) -> None:
         state = State(**json.loads(replica.start.read_text())) if replica.start else State()
         steps, has_passed_boundary = self.scenario.steps, replica.start is not None
 
@@ -359,11 +359,13 @@ class ScriptRun:
     async def _compute(self, parts: float = 1) -> None:
         await asyncio.sleep(self.loop.running().work * parts * self.loop.random.uniform(0.4, 0.5))
 
-    async def before_collective(self, replica: Replica, state: State) -> str:
+    async def before_collective(self, replica: ScriptReplica, state: State) -> str:
         """Return the label of a step's collectives. Tests replace this method to disturb a script."""
         return f"step {state.step}"
 
-    async def _collective(self, replica: Replica, state: State, sizes: tuple[int, ...]) -> None:
+    async def _collective(
+        self, replica: ScriptReplica, state: State, sizes: tuple[int, ...]
+    ) -> None:
         label = await self.before_collective(replica, state)
         parts, rng, note = replica.microbatches, self.loop.random, repr(state).encode()
         edges, own = Span(0, EXAMPLES).edges(parts), replica.share(parts)
