@@ -8,6 +8,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `drift` checks that the workers still have the same state.
+- `variables` finds code that reads one worker's results as if they were the step's.
 """
 
 from nodes.frameworks.loop.batch import Batch

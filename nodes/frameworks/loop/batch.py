@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
+from nodes.frameworks.loop.variables import check_loop
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
@@ -80,6 +81,7 @@ class Batch:
 
     def __iter__(self) -> Iterator[Any]:
         frame = sys._getframe(1)
+        check_loop(frame.f_code.co_filename, frame.f_lineno)
         return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
     def microbatches(self, place: str) -> Iterator[Any]:
