@@ -15,6 +15,7 @@ nav:
   - Tutorials:
       - tutorials/first-run.md
       - tutorials/fault-tolerance.md
+      - tutorials/pytorch.md
   - Your own script:
       - how-to/pytorch.md
       - how-to/jax.md
