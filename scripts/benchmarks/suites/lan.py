@@ -23,7 +23,6 @@ from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.ddp import Ranks, rank_role
 from scripts.benchmarks.suites.jobs import Job, prepare_jobs, set_options
-from scripts.benchmarks.suites.lan_script import training_script
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import INTERFACE, Network, equal_links, open_network
 from scripts.benchmarks.suites.steady_run import (
@@ -34,6 +33,7 @@ from scripts.benchmarks.suites.steady_run import (
     slope,
     steady_progress,
 )
+from scripts.benchmarks.suites.torch.hosts import training_script
 
 ROUNDS = 3
 MLP = {

@@ -78,7 +78,6 @@ class Finetuning:
 def finetune(directory: Path, peers: int, steps: int, *arguments: object) -> Iterator[Finetuning]:
     gate = Gate(directory / "gate", 1)
     command = ["run", "--json", *THREADS, "--workers", peers, "--output", "run", "--shards", 1]
-    command += ["--set", f"cluster.min_workers={peers}"]
     command += ["--set", "cluster.replicas=1", "--set", "checkpoint.every=3600", SCRIPT, *arguments]
     command += ["--steps", steps, "--batch-size", BATCH_SIZE, "--max-length", MAX_LENGTH]
     with Running("paramserver", *map(str, command), cwd=directory, **gate.env) as running:

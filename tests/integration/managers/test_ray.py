@@ -320,7 +320,7 @@ def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
         f"{PYTORCH_SETUP}{PYTORCH_LOOP}"
     )
     options = ("--json", "--on", "ray", "--workers", "2", "--output", "out")
-    command = ("paramserver", "run", *options, "--set", "cluster.min_workers=2", "train.py")
+    command = ("paramserver", "run", *options, "train.py")
     with Running(
         *command, cwd=tmp_path, prefix=manager.sandbox.prefix, **manager.environment
     ) as running:
