@@ -1,4 +1,4 @@
-"""Messages between a run's scheduler and its workers, driver and operators (kinds 93 to 127).
+"""Messages between a run's scheduler and its workers, driver and operators (kinds 87, 93 to 127).
 
 In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
 positions index the epoch's permutation, and ranges are half-open.

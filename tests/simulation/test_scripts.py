@@ -22,8 +22,8 @@ Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(4),
-        pytest.param(range(4, 40), marks=pytest.mark.system),
+        range(59, 62),  # with takeovers, joins and an interrupted total
+        pytest.param(range(40), marks=pytest.mark.system),
         *(pytest.param(range(n, n + 200), marks=pytest.mark.long) for n in range(40, 3000, 200)),
     ],
     ids=str,
