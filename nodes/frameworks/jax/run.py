@@ -1,359 +1,275 @@
-"""`prepare` and `JaxRun`, which turn a JAX training loop into a worker of a run."""
+"""`prepare` and `JaxRun`, which connect a JAX script to the other workers of its run."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import sys
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 
-from nodes.frameworks.description import USE_DILOCO, Description
-from nodes.frameworks.jax import jax
-from nodes.frameworks.jax.datasets import BatchedDataset
-from nodes.frameworks.jax.local import (
-    BuiltinOptimizer,
-    OptaxOptimizer,
-    WeightedMean,
-    is_transformation,
+from nodes.frameworks.description import Description
+from nodes.frameworks.jax.gradients import JaxGradients, Structure
+from nodes.frameworks.jax.state import (
+    JAX,
+    Params,
+    is_key,
+    is_kind,
+    is_mutable,
+    named_leaves,
+    value_of,
 )
-from nodes.frameworks.jax.trees import Tree, view_of
-from nodes.frameworks.worker.loop import ScriptRun
-from nodes.frameworks.worker.repetition import check_same_loss, duplicate
-from nodes.frameworks.worker.sampling import Batch, Sampler, seed_python_and_numpy
-from paramserver.base import Floats
-from paramserver.config import Optimizer
-from paramserver.errors import UserError
-from paramserver.training import MicrobatchInfo, StepResult
+from nodes.frameworks.jax.variables import Changes, are_equal, fold_in
+from nodes.frameworks.loop import Batch, Run
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state.trees import is_user_file
+from paramserver.config import MAX_MICROBATCHES
+from paramserver.errors import ParamserverError, UserError
+
+TOLERANCE = 1e-3
+"""The relative difference between two computations of a value that is put down to rounding."""
 
 
 def prepare(
-    params: Any,
-    dataset: Any,
-    *,
-    optimizer: Optimizer | Any,
-    batch_size: int,
-    seed: int = 0,
-    state: Any = None,
-    shuffle: bool = True,
-    drop_last: bool = False,
-    collate_fn: Callable[[list[Any]], Any] | None = None,
+    *objects: Any,
     microbatches: int | None = None,
-    validation_dataset: Any = None,
-    validation_step: Callable[[Any], Any] | None = None,
-    early_stopping: Mapping[str, Any] | None = None,
+    max_microbatch_size: int | None = None,
+    seed: int = 0,
+    **state: Any,
 ) -> JaxRun:
-    """Turn a JAX training loop into a worker of an elastic run; start it with `paramserver run`.
+    """Connect a script to its run. Start the script with ``paramserver run``, or alone with ``python``.
+
+    A script may call this function again for a further phase or fold, but not inside a loop of the run.
 
     Args:
-        params: The initial parameters: a pytree of float32, bfloat16 or float16 arrays. The shards
-            keep float32 master weights.
-        dataset: An array, or a tuple or dict of arrays, with one row per example; or a list or any
-            other object with ``__len__`` and ``__getitem__``.
-        optimizer: The optimizer that the shards apply once per step, with its schedule and clipping. In
-            the mode "diloco" each worker runs the optimizer, which may then also be any optax
-            transformation.
-        batch_size: The number of examples in a whole step, over all workers. In DiLoCo, it is the
-            number of examples in one worker's local step.
-        seed: Seeds the shuffling and `JaxRun.key`.
-        state: A pytree of floating-point arrays and integer scalars that the forward pass updates,
-            such as batch statistics. After a step it is the mean of what the microbatches pushed,
-            weighted by their examples.
-        shuffle: True to visit each epoch's examples in a new random order.
-        drop_last: True to leave out an epoch's incomplete last batch.
-        collate_fn: Turns a list of examples into a batch. By default their leaves are stacked.
-        microbatches: The number of parts in which a step is computed; by default one per worker. A
-            fixed number makes the result bit-identical for any number of workers. In DiLoCo, a
-            worker accumulates the gradients of that many parts; by default one.
-        validation_dataset: The data that is evaluated after each epoch.
-        validation_step: A function that takes a validation batch and returns its mean loss under
-            `JaxRun.params`. It may instead return a dict with "loss", other mean metrics, and
-            optionally their "weight".
-        early_stopping: Arguments of `paramserver.config.spec.run.EarlyStoppingSpec`, such as
-            ``{"patience": 3}``.
+        *objects: What training changes in place: the modules, optimizers, metrics and ``Rngs`` of Flax
+            NNX, NumPy's generators, and anything with a ``state_dict``.
+        microbatches: The number of parts in which a step is computed; by default the run chooses it. A
+            fixed number makes the result bit-identical for any number of workers.
+        max_microbatch_size: The most examples that this worker computes at a time. Workers may pass
+            different limits, and the result is then not bit-identical.
+        seed: Seeds `JaxRun.key`.
+        **state: The initial values of ``run.state``, which holds what training replaces: pytrees such
+            as the parameters, an optax state or a ``TrainState``.
 
     Returns:
         The run.
 
     Raises:
-        UserError: An argument is not supported, or the arguments contradict each other.
+        UserError: An argument cannot be saved.
 
     Example:
         ```python
-        optimizer = paramserver.Optimizer(name="adam", learning_rate=1e-3)
-        run = paramserver.jax.prepare(params, (x, y), optimizer=optimizer, batch_size=64)
-        for batch in run.batches(epochs=10):
-            loss, grads = value_and_grad(run.params, batch, run.key)
-            run.push(loss, grads)
-        params = run.params
+        run = paramserver.jax.prepare(params=params, opt_state=optimizer.init(params))
+        state = run.state
+        for batch in run.steps(batches):
+            for x, y in batch:
+                run.accumulate(*loss_and_grads(state.params, x, y, run.key))
+            state.params, state.opt_state = update(state.params, state.opt_state, run.grads)
         ```
     """
-    if (validation_dataset is None) != (validation_step is None):
-        raise UserError("pass both validation_dataset and validation_step, or neither")
-    datasets = [BatchedDataset(dataset, "the dataset", collate_fn)]
-    if validation_dataset is not None:
-        datasets.append(BatchedDataset(validation_dataset, "validation_dataset", collate_fn))
-    return JaxRun(
-        Tree(params, "parameter"),
-        Tree({"state": state}, "buffer"),
-        datasets,
-        validation_step,
-        optimizer,
-        batching={"batch_size": batch_size, "shuffle": shuffle, "drop_last": drop_last},
-        options={
-            "seed": seed,
-            "microbatches": microbatches,
-            "early_stopping": early_stopping or {},
-        },
-    )
+    if microbatches is not None and not 0 < microbatches <= MAX_MICROBATCHES:
+        raise UserError(f"microbatches must be from 1 to {MAX_MICROBATCHES}, not {microbatches}")
+    for one in objects:
+        if not is_mutable(one) and (JAX.is_tensor(one) or not jax.tree_util.all_leaves([one])):
+            raise UserError(
+                f"training replaces a {type(one).__name__} instead of changing it: pass it by name, "
+                "as in prepare(params=params), and then use and assign run.state.params"
+            )
+    for name, value in state.items():
+        script_of(JAX).state.variables[name] = value
+    return JaxRun(objects, microbatches, max_microbatch_size, seed)
 
 
-class JaxRun(ScriptRun[Any]):
-    """The object through which a JAX script takes part in its run. Create it with `prepare`.
-
-    The loop's body computes one microbatch's gradient at `params`, and passes it to `push`.
-    """
+class JaxRun(Run):
+    """The object through which a JAX script takes part in its run. Create it with `prepare`."""
 
     def __init__(
-        self,
-        params: Tree,
-        state: Tree,
-        datasets: Sequence[BatchedDataset],
-        validation_step: Any,
-        optimizer: Any,
-        *,
-        batching: Mapping[str, Any],
-        options: Mapping[str, Any],
+        self, objects: Sequence[Any], microbatches: int | None, limit: int | None, seed: int
     ) -> None:
-        super().__init__()
-        _check_optimizer(optimizer, local=self._local)
-        self._optimizer = optimizer
-        self._pushed: tuple[list[Any], list[Any]] = [], []  # in DiLoCo, the gradient and the state
-        self._gradient_mean, self._state_mean = WeightedMean(), WeightedMean()
-        self._params, self._state, self._datasets = params, state, datasets
-        self._validation_step, self._batching, self._options = validation_step, batching, options
-        self._batch: Batch | None = None
-        self._out: Floats | None = None
-        self._params_read = self._repeated = False
-        names = Counter(info.names[0] for info in params.infos + state.infos)
-        if duplicates := [name for name, count in names.items() if count > 1]:
-            raise UserError(f"two leaves have the path {duplicates[0]}: rename one")
+        self.state = script_of(JAX).state.variables
+        self._params, self._root = Params(self.state), jax.random.key(0)
+        models = [one for one in vars(self.state).values() if is_mutable(one)]
+        # The dict of run.state itself, so that assignments to it show in the tree.
+        self._tree: dict[str, Any] = {"run.state": vars(self.state)}
+        for number, one in enumerate(objects):
+            label = type(one).__name__
+            self._tree[label + str(number) * (label in self._tree)] = one
+        self._structures: dict[tuple[str, int], Structure | None] = {}
+        self._structure: Structure | None = None
+        self._collecting: JaxGradients | None = None
+        description = Description(
+            framework="jax",
+            device=_device_name(),
+            kind=_device_name(),
+            parameters=sum(leaf.size for leaf in self._parameters().values()),
+            microbatches=microbatches,
+            uses_batch_statistics=any(
+                is_kind(leaf, "BatchStat") or "batch_stats" in name
+                for name, leaf in named_leaves(self._tree).items()
+            ),
+        )
+        objects = [*objects, self._params, *models]
+        super().__init__(JAX, objects, description, seed=seed, max_microbatch_size=limit)
 
-    @property
-    def params(self) -> Any:
-        """The parameters of the current step or, after the loop, the final parameters.
-
-        Like all JAX arrays they are immutable, so the script may keep them.
-        """
-        self._params_read = True
-        return self._params.value()
-
-    @property
-    def state(self) -> Any:
-        """The non-trainable state at the start of the current step.
-
-        After the loop, it is the final state.
-        """
-        return self._state.value()["state"]
+    def _parameters(self) -> dict[str, Any]:
+        leaves = named_leaves(self._tree).items()
+        return self._params.leaves() or {k: value_of(v) for k, v in leaves if is_kind(v, "Param")}
 
     @property
     def key(self) -> Any:
-        """A PRNG key that depends only on the seed, the step and the microbatch."""
-        if self._batch is None:
-            raise UserError("run.key exists only inside the loop and validation_step")
-        return random_key(self._batch)
+        """The current microbatch's random key. It does not depend on the worker that computes it."""
+        return fold_in([self._root], self._current_microbatch("run.key").seed)[0]
 
-    def push(self, loss: Any, grads: Any, *, weight: Any = None, state: Any = None) -> None:
-        """Pass the current microbatch's gradient to the run.
-
-        The method waits until JAX has computed the loss.
+    def accumulate(
+        self, loss: Any, grads: Any, *, aux: Any = None, weight: Any = None, reduction: str = "mean"
+    ) -> None:
+        """Add a microbatch's loss and gradient to those of the step.
 
         Args:
-            loss: The mean loss over the microbatch, as a scalar.
-            grads: The gradient of the loss, with the structure and shapes of `params`. Do not clip it,
-                because the optimizer clips the whole step's gradient.
+            loss: The microbatch's loss, as a scalar.
+            grads: Its gradient, as a pytree of float32, bfloat16 or float16 arrays.
+            aux: A small pytree whose mean over the step becomes `aux`, such as new batch statistics.
             weight: The number by which the summed loss was divided to get the mean, such as the number
-                of tokens that are not padding. It defaults to the number of examples. The step's
-                gradient is the mean of the microbatches' gradients with these weights. With 0, the loss
-                and the gradient are ignored.
-            state: The new `state`, if the run has one.
+                of tokens that are not padding. The step's gradient is the mean of the microbatches'
+                gradients with these weights. The default is the number of examples.
+            reduction: "mean", or "sum" if the loss is a sum over the examples.
 
         Raises:
-            UserError: It is called outside the loop or twice, or an argument has another structure.
+            UserError: It is called outside the loop over a batch, or an argument is invalid.
         """
-        self._require_microbatch("run.push()")
-        if not self._params_read:
-            raise UserError(
-                "the loop must compute each gradient at run.params, read anew each time"
-            )
-        gradients = self._params.leaves_of(grads, "the gradient")
-        states = self._state.leaves_of({"state": state}, "state=")
-        weight = self._record_loss("run.push()", loss, weight)
-        if self._local:
-            self._pushed = jax.tree.map(jax.numpy.asarray, (gradients, states))
+        microbatch = self._current_microbatch("run.accumulate()")
+        if isinstance(loss, (jax.core.Tracer, tuple)) or np.ndim(loss):
+            raise UserError("run.accumulate() needs the loss as a scalar, outside of jax.jit")
+        microbatch.is_known &= weight is not None or reduction == "sum"
+        assert self._collecting is not None
+        factor = microbatch.record_loss(float(loss), weight, reduction)
+        self._collecting.add(microbatch, grads, aux, factor)
+
+    @property
+    def grads(self) -> Any:
+        """The whole step's gradient in the latest loop over a batch, as a pytree."""
+        return self._result("run.grads")[0]
+
+    @property
+    def aux(self) -> Any:
+        """The mean of ``aux=`` over that loop's examples, or None if all weights were zero."""
+        return self._result("run.aux")[1]
+
+    def _result(self, what: str) -> tuple[Any, Any]:
+        if self._collecting is None or self._collecting.result is None:
+            raise UserError(f"read {what} after a step's loop that calls run.accumulate()")
+        return self._collecting.result
+
+    def _rehearse(self, batch: Batch, place: str) -> Iterator[Any]:
+        """Execute a loop's body twice on one microbatch, when this worker first comes to that loop.
+
+        The worker thus learns the gradient's structure, which it needs even if it gets no microbatch.
+        And since both executions get the same input, whatever differs between their results is carried
+        from one microbatch to the next, and would depend on the number of workers.
+        """
+        if (loop := (place, self._passes)) in self._structures:
+            self._structure = self._structures[loop]
             return
-        gradients, states = jax.device_get((gradients, states))  # on the CPU, without a copy
-        out, description = self._out, self._description
-        assert out is not None
-        with np.errstate(over="ignore", invalid="ignore"):  # the run reports non-finite values
-            for slot, gradient in zip(description.parameters, gradients, strict=True):
-                np.multiply(gradient if weight else 0, weight, view_of(out, slot), dtype=np.float32)
-                out[slot.elements.stop : slot.stop] = 0
-            # The shards subtract the pushes, divided by the step's number of examples.
-            for slot, old, new in zip(description.buffers, self._state.leaves, states, strict=True):
-                np.subtract(np.asarray(old), new, view_of(out, slot), dtype=np.float32)
-            out[description.trainable_size :] *= self._examples
+        self._structure, parts = None, self._parts(batch.size)
+        for index in range(parts):  # the body may skip some microbatches
+            gradients, results = self._gradients(), []
+            part = self._pieces(self.step, batch.size, parts, index)[0]
+            for _ in range(2):
+                done = yield from batch.probe(part, gradients)
+                results.append(
+                    {**_arrays_of_script(), "the loss": [np.float32(done.means + done.sums)]}
+                )
+            _refuse_carried(*results)
+            if gradients.structure is not None:
+                self._require_state_for(gradients.structure)
+                break
+        self._structure = self._structures[loop] = gradients.structure
 
-    # ScriptRun
+    def _require_state_for(self, structure: Structure) -> None:
+        saved = Counter(getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(self._tree))
+        if missing := Counter(shape for shape, _ in structure.leaves) - saved:
+            raise UserError(
+                f"the run does not know the parameter of shape {list(next(iter(missing)))}, which a "
+                "joining worker needs: pass it to prepare(), or keep it in run.state"
+            )
 
-    def _describe(self, epochs: int, max_steps: int | None) -> Description:
-        training, *validation = self._datasets
-        size = self._batching["batch_size"]
-        settings = {}
-        if self._local:
-            kind = BuiltinOptimizer if isinstance(self._optimizer, Optimizer) else OptaxOptimizer
-            self._inner = kind(self._optimizer, self._params.value())
-            settings["the optimizer"] = self._inner.summary
-        self._description = Description(
-            framework="jax",
-            optimizer=None if self._local else self._optimizer,
-            settings=settings,
-            tensors=(*self._params.infos, *self._state.infos),
-            data=training.describe(**self._batching),
-            validation=validation[0].describe(batch_size=size) if validation else None,
-            epochs=epochs,
-            max_steps=max_steps,
-            uses_batch_statistics=bool(self._state.infos),
-            **self._options,
+    def _gradients(self) -> JaxGradients:
+        is_local = self._script.is_local
+        self._collecting = JaxGradients(
+            Changes(self._tree), self._structure, stays_on_device=is_local
         )
-        return self._description
+        return self._collecting
 
-    def _device(self) -> tuple[str, str]:
-        device = min(self._params.leaves[0].devices(), key=lambda device: device.id)
-        name = device.device_kind
-        if device.platform == "cpu":  # XLA splits its sums by its number of threads
-            threads = os.environ.get("PJRT_NPROC") or len(os.sched_getaffinity(0))
-            name = f"CPU, {threads} thread{'s' * (str(threads) != '1')}"
-        label = f"JAX {jax.__version__} on {name}"
-        return label, label
+    def _end_step(self) -> None:
+        super()._end_step()
+        self._collecting = None
 
-    def _read_weights(self, out: Floats) -> None:
-        slots = self._description.parameters + self._description.buffers
-        for slot, leaf in zip(slots, self._params.leaves + self._state.leaves, strict=True):
-            view_of(out, slot)[...] = leaf
+    @contextlib.contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        changes = Changes(self._tree)
+        yield
+        if changed := changes.find():
+            raise UserError(
+                f"the function of run.evaluate() has changed {next(iter(changed))}, but each worker "
+                "calls it only for some batches: return the values instead, and call model.eval() first"
+            )
 
-    def _use_weights(self, weights: Floats) -> None:
-        self._params.load(weights, self._description.parameters)
-        self._state.load(weights, self._description.buffers)
+    def _scalar(self, value: float) -> Any:
+        return jnp.asarray(value)
 
-    def _release_buffers(self) -> None:
-        """Do nothing, because JAX arrays never share memory with the worker's network buffers."""
-
-    def _train(
-        self, sampler: Sampler, batch: Batch, info: MicrobatchInfo, out: Floats
-    ) -> Generator[Any, None, StepResult]:
-        if batch.start == batch.stop:
-            out.fill(0)
-            return StepResult(0, {})
-        yield from self._compute(sampler, batch, out)
-        return StepResult(batch.stop - batch.start, {})
-
-    def _accumulate(self, sampler: Sampler, batch: Batch, info: MicrobatchInfo) -> Iterator[Any]:
-        yield from self._compute(sampler, batch, None)
-        (gradients, states), self._pushed = self._pushed, ([], [])
-        self._gradient_mean.add(gradients, self._weight or 0.0)
-        self._state_mean.add(states, self._examples)
-
-    def _step(self) -> float | None:
-        params = self._params
-        self._state.assign(self._state_mean.pop())
-        if gradients := self._gradient_mean.pop():
-            pairs = zip(gradients, params.infos, strict=True)
-            grads = params.value([leaf.astype(info.dtype) for leaf, info in pairs])
-            params.leaves = jax.tree.leaves(self._inner.step(params.value(), grads, self.step))
-        return self._inner.rate_at(self.step)
-
-    def _download(self, weights: Floats, span: slice) -> None:
-        self._params.store(weights, self._description.parameters, span)
-        self._state.store(weights, self._description.buffers, span)
-
-    def _upload(self, weights: Floats, span: slice) -> None:
-        self._params.load(weights, self._description.parameters, span)
-        self._state.load(weights, self._description.buffers, span)
-
-    def _compute(self, sampler: Sampler, batch: Batch, out: Floats | None) -> Iterator[Any]:
-        """Yield a microbatch to the script's training loop, which computes its gradient.
-
-        A worker's first microbatch is yielded twice, as a check. If the two losses differ, the loop
-        keeps state of its own, which other workers would lack.
-        """
-        loaded = self._datasets[0].load(sampler.indices(batch), batch.seed)
-        spare, self._repeated = None if self._repeated else duplicate(loaded), True
-        yield from self._iterate(loaded, batch, out)
-        if spare is not None:
-            loss, weight = self._means["loss"], self._weight
-            yield from self._iterate(spare, batch, out)
-            if weight and self._weight:
-                check_same_loss(
-                    loss,
-                    self._means["loss"],
-                    accelerator=jax.default_backend() != "cpu",
-                    advice="run.key instead of your own key, and run.state for what carries over",
+    def _check_finite(self) -> None:
+        for name, leaf in self._parameters().items():
+            if not jnp.isfinite(leaf).all():
+                raise ParamserverError(
+                    f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
+                    "learning rate, or pass weight= if a microbatch can have nothing to average"
                 )
 
-    def _iterate(self, loaded: Any, batch: Batch, out: Floats | None) -> Iterator[Any]:
-        """Yield a loaded batch to the loop's body once, and check that the body called `push`."""
-        self._batch, self._out, self._params_read = batch, out, False
-        self._weight, self._means = None, {}
-        seed_python_and_numpy(batch.compute_seed)
-        yield loaded
-        self._batch = self._out = None
-        if self._weight is None:
+
+def _arrays_of_script() -> dict[str, list[Any]]:
+    """Return the JAX arrays in each variable of the script's innermost frame."""
+    frame, found = sys._getframe(), {}
+    while frame.f_back and not is_user_file(frame.f_code.co_filename):
+        frame = frame.f_back
+    for name, value in {**frame.f_globals, **frame.f_locals}.items():
+        with contextlib.suppress(TypeError, ValueError):  # JAX cannot sort the keys of every dict
+            found[name] = [leaf for leaf in jax.tree.leaves(value) if isinstance(leaf, jax.Array)]
+    return found
+
+
+def _refuse_carried(first: dict[str, list[Any]], second: dict[str, list[Any]]) -> None:
+    for name, arrays in first.items():
+        others = second.get(name, [])
+        if len(arrays) == len(others) and not all(map(_is_close, arrays, others)):
             raise UserError(
-                "the loop must call run.push(loss, grads) for every batch; to skip one, pass weight=0"
+                f"{name} depends on the microbatches that this worker has computed before: use "
+                "run.key for random numbers, run.log() for metrics and aux= for batch statistics, "
+                "and pass all NNX objects to prepare()"
             )
 
-    def _validate(self, sampler: Sampler, batches: list[Batch]) -> Iterator[Any]:
-        for batch in batches:
-            self._batch, self._params_read = batch, False
-            loaded = self._datasets[1].load(sampler.indices(batch), batch.seed)
-            returned = self._validation_step(loaded)
-            if not self._params_read:
-                raise UserError("validation_step must evaluate run.params, read anew each time")
-            yield returned
 
-    def _finish(self, weights: Floats | None) -> None:
-        self._batch = self._out = None
-        if weights is not None:
-            self._use_weights(weights)
-            seed_python_and_numpy(self._description.seed)
+def _is_close(first: Any, second: Any) -> bool:
+    if first is second:
+        return True
+    if first.shape != second.shape or (isinstance(first, jax.Array) and first.is_deleted()):
+        return False
+    if is_key(first) or not jnp.issubdtype(first.dtype, np.floating):
+        return are_equal([first, second])
+    tolerance = max(TOLERANCE, 4 * float(jnp.finfo(first.dtype).eps))
+    first, second = (np.nan_to_num(np.float32(one), posinf=0, neginf=0) for one in (first, second))
+    return bool(np.abs(first - second).max(initial=0) <= tolerance * np.abs(first).max(initial=0))
 
 
-def random_key(batch: Batch) -> Any:
-    """Return the PRNG key of a batch.
-
-    The seed is passed as two 32-bit words, because by default ``jax.random.key`` keeps only 32 bits.
-    """
-    return _key_of_words(np.array(divmod(batch.compute_seed, 1 << 32), np.uint32))
-
-
-_key_of_words = jax.jit(lambda words: jax.random.fold_in(jax.random.key(words[0]), words[1]))
-
-
-def _check_optimizer(optimizer: object, *, local: bool) -> None:
-    if isinstance(optimizer, Optimizer) or (local and is_transformation(optimizer)):
-        return
-    kind = type(optimizer)
-    name = getattr(optimizer, "__name__", kind.__name__)
-    package = getattr(optimizer, "__module__", kind.__module__).partition(".")[0]
-    if local:
-        raise UserError(
-            f"optimizer {package}.{name} is not supported: pass a transformation such as "
-            "optax.adamw(1e-3), or a paramserver.Optimizer"
-        )
-    raise UserError(
-        f"optimizer {package}.{name} is not supported, because the shards run the optimizer: "
-        'write paramserver.Optimizer(name="adamw", learning_rate=1e-3, weight_decay=1e-4, '
-        f"clip_norm=1.0) or the like, or {USE_DILOCO}"
-    )
+def _device_name() -> str:
+    device = jax.local_devices()[0]
+    name = device.device_kind
+    if device.platform == "cpu":  # XLA splits its sums by its number of threads
+        threads = os.environ.get("PJRT_NPROC") or len(os.sched_getaffinity(0))
+        name = f"CPU, {threads} thread{'s' * (str(threads) != '1')}"
+    return f"JAX {jax.__version__} on {name}"

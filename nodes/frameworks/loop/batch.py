@@ -88,6 +88,7 @@ class Batch:
         """Yield this worker's microbatches. ``place`` names the loop, such as "train.py:31"."""
         run, self._metrics = self._run, None
         run._begin_microbatches(self)
+        yield from run._rehearse(self, place)
         # What earlier steps have shown about this loop. All workers know the same.
         known = run._phase["places"].setdefault(place, {"calls": 0, "unit": 1.0, "probed": False})
         parts, gradients = run._parts(self.size), run._gradients()
@@ -195,6 +196,13 @@ class Batch:
             self._run._microbatch = None
         return gradients.stop(microbatch, sums)
 
+    def probe(self, part: Part, gradients: Gradients) -> Generator[Any, None, Microbatch]:
+        """Execute the body of the script's loop on some examples, and discard their gradient."""
+        probe = Microbatch(part.stop - part.start, part.seed, is_probe=True)
+        unused = SubtreeSum(2, len(gradients.sizes), lambda *_: None)
+        yield from self._yield(self._examples.load(part), probe, unused, gradients)
+        return probe
+
     def _refuse_sum(self, examples: int, gradients: Gradients) -> Generator[Any, None, None]:
         """Raise `UserError` if the loss of some examples is the sum of the losses of their halves.
 
@@ -207,10 +215,7 @@ class Batch:
         for seed in range(2):
             losses = []
             for span in (whole := Span(0, examples), *whole.split(2)):
-                probe = Microbatch(len(span), seed, is_probe=True)
-                loaded = self._examples.load(Part(span.start, span.stop, seed))
-                unused = SubtreeSum(2, len(gradients.sizes), lambda *_: None)
-                yield from self._yield(loaded, probe, unused, gradients)
+                probe = yield from self.probe(Part(span.start, span.stop, seed), gradients)
                 losses.append(float(probe.means))
             loss, *halves = losses
             if not abs(loss - sum(halves)) < SUM_TOLERANCE * abs(loss) < min(map(abs, halves)):

@@ -394,6 +394,10 @@ class Run(ABC):
     def _gradients(self) -> Gradients:
         """Return the object that collects the gradients in the next loop over microbatches."""
 
+    def _rehearse(self, batch: Batch, place: str) -> Iterator[Any]:
+        """Yield the microbatches of any `Batch.probe` that `_gradients` needs first."""
+        return iter(())
+
     def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         return open_source(data, self._script.framework, self._script.generators, predict)
 

@@ -1,0 +1,146 @@
+"""Adds up the gradients of a step's microbatches, and turns their total into a pytree again.
+
+The gradients are added on their device, in float32 and in the order of the reduction tree. Only the
+sum over a worker's microbatches is copied to the host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from nodes.frameworks.group import Collective
+from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
+from nodes.frameworks.loop import Microbatch, SubtreeSum
+from paramserver.errors import UserError
+
+FLOAT_TYPES = ("float32", "bfloat16", "float16")
+"""The types of gradient that float32 represents exactly."""
+
+
+class Structure(NamedTuple):
+    """The form of what a loop passes to ``run.accumulate``.
+
+    Attributes:
+        grads: The tree structure of the gradient.
+        aux: That of the auxiliary values.
+        leaves: The shape and the type of each leaf of the gradient.
+    """
+
+    grads: Any
+    aux: Any
+    leaves: tuple[tuple[tuple[int, ...], Any], ...]
+
+
+@jax.jit
+def _flatten(leaves: list[Any], factor: Any) -> list[Any]:
+    return [leaf.astype(jnp.float32).reshape(-1) * factor for leaf in leaves]
+
+
+@partial(jax.jit, static_argnums=0)
+def _unflatten(leaves: Any, arrays: list[Any], scale: Any) -> list[Any]:
+    # The sign of a zero would depend on where the microbatches without a gradient were added.
+    return [
+        jnp.zeros(shape, dtype)
+        if array is None
+        else jnp.where(array == 0, 0, array * scale).reshape(shape).astype(dtype)
+        for (shape, dtype), array in zip(leaves, arrays, strict=True)
+    ]
+
+
+class JaxGradients:
+    """One loop over a step's microbatches; implements `nodes.frameworks.loop.Gradients`.
+
+    Args:
+        changes: The script's state at the start of the loop.
+        structure: The form of the gradient, or None if the loop has none, or is being rehearsed.
+        stays_on_device: True if there are no other workers, so that nothing needs to reach the host.
+
+    Attributes:
+        result: The step's gradient and auxiliary values, once the loop has ended.
+    """
+
+    expects_overflow = False
+
+    def __init__(
+        self, changes: Changes, structure: Structure | None, *, stays_on_device: bool
+    ) -> None:
+        self._changes, self.structure, self._stays_on_device = changes, structure, stays_on_device
+        self.sizes = [int(np.prod(shape)) for shape, _ in structure.leaves] if structure else []
+        self.result: tuple[Any, Any] | None = None
+        self._copying: list[tuple[Collective, int, Any]] = []
+
+    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+        """Prepare for the body of the script's loop."""
+        self._fresh: list[Any] = []
+        self._aux: list[Any] | None = None
+        self._changes.seed(microbatch.seed)
+
+    def add(self, microbatch: Microbatch, grads: Any, aux: Any, factor: float) -> None:
+        """Add ``grads`` times ``factor`` to the current microbatch's gradient."""
+        (leaves, tree), (self._aux, aux_tree) = jax.tree.flatten(grads), jax.tree.flatten(aux)
+        if wrong := [one for one in leaves if str(getattr(one, "dtype", "")) not in FLOAT_TYPES]:
+            kind = getattr(wrong[0], "dtype", type(wrong[0]).__name__)
+            raise UserError(f"a gradient is of type {kind}, but gradients are added in float32")
+        structure = Structure(tree, aux_tree, tuple((one.shape, one.dtype) for one in leaves))
+        if self.structure is None and microbatch.is_probe:
+            self.structure = structure
+        if structure != self.structure:
+            raise UserError(
+                "run.accumulate() got other pytrees than in this loop's first step: give each "
+                "model its own loop over the batch, and call prepare() again for a new phase"
+            )
+        if factor and not microbatch.is_probe:
+            flat = _flatten(leaves, np.float32(factor))
+            self._fresh = jax.tree.map(jnp.add, self._fresh, flat) if self._fresh else flat
+
+    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+        """Hand on the gradient, and return the size, the auxiliary values and the changed variables."""
+        changed = self._changes.take()
+        for index in range(len(self.sizes)):
+            sums.add(index, self._fresh[index] if self._fresh else None)
+        for collective, index, array in self._copying:
+            collective.send(index, np.asarray(array))
+        self._fresh, self._copying = [], []
+        return microbatch.examples, self._aux if microbatch.weight else None, changed
+
+    def send(self, collective: Collective, index: int, array: Any) -> None:
+        """Start copying a finished sum to the host, from where `stop` passes it to the collective."""
+        if array is None or self._stays_on_device:
+            collective.send(index, array)
+        else:
+            array.copy_to_host_async()
+            self._copying.append((collective, index, array))
+
+    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+        """Set `result`, and update the variables."""
+        examples, auxes, changes = zip(*trees, strict=True)
+        self._changes.apply(changes, examples)
+        if self.structure is None:
+            return
+        # The arrays are only borrowed, so the device must have read them before this method returns.
+        leaves = _unflatten(self.structure.leaves, list(arrays), np.float32(scale))
+        grads = self.structure.grads.unflatten(jax.block_until_ready(leaves))
+        weights = [count for count, aux in zip(examples, auxes, strict=True) if aux is not None]
+        columns = zip(*(aux for aux in auxes if aux is not None), strict=True)
+        means = [_mean(column, weights) for column in columns]
+        self.result = grads, self.structure.aux.unflatten(means) if weights else None
+
+    def close(self) -> None:
+        """Drop the partial sums."""
+        self._fresh, self._copying = [], []
+
+
+def _mean(values: Sequence[Any], weights: Sequence[int]) -> Any:
+    if are_equal(values):
+        return values[0]
+    if len(set(map(np.shape, values))) > 1 or not jnp.issubdtype(
+        jnp.result_type(values[0]), np.floating
+    ):
+        raise UserError("aux= is averaged over the microbatches, so pass floats of a fixed shape")
+    return mean_of(values, weights)
