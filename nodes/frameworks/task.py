@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig, script_fingerprint
 from nodes.frameworks.state import export_model
-from paramserver.base import Floats, pluralize
+from paramserver.base import Floats, pluralize, run_loop
 from paramserver.checkpoint import STATE_FILE
+from paramserver.checkpoint import export_model as export_table
 from paramserver.config import MIN_SLICE_BYTES, SCRIPT_TASK, RunSpec, parse_table_spec
 from paramserver.errors import BadCheckpoint, Unsupported, UserError
 
@@ -36,7 +37,12 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
             checkpoint.fetch(STATE_FILE, state := Path(folder, STATE_FILE))
         except BadCheckpoint as error:
             raise checkpoint.with_advice(error) from None
-        export_model(state, path)
+        if checkpoint.spec.table.rows:
+            run_loop(
+                export_table(checkpoint, path, lambda _, dense, __: export_model(state, dense))
+            )
+        else:
+            export_model(state, path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +77,7 @@ class ScriptTask:
                 f"the script asks for {script.microbatches} microbatches, but the run has {fixed}"
             )
         table = {
-            "size": SLICES * MIN_SLICE_BYTES // 4,
+            "size": 0 if script.rows else SLICES * MIN_SLICE_BYTES // 4,
             "min_slice_bytes": MIN_SLICE_BYTES,
             "consistency": "bsp",
             "microbatches": fixed or microbatches or workers,

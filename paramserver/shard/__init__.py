@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from paramserver.shard.reducer.chunks import check_gathered
     from paramserver.shard.reducer.service import Reducer
     from paramserver.shard.replication.replicator import ReplicationCounters, Replicator
+    from paramserver.shard.rows.local import LocalRows
     from paramserver.shard.rows.optimizers import warm_records
     from paramserver.shard.rows.partition import (
         COUNTER_WIDTH,

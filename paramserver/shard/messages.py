@@ -19,7 +19,9 @@ from paramserver.rpc import MAX_NAME, Count, RequestMessage, Seconds, message
 FLOAT32_MAX = 3.4028234663852886e38
 MAX_PULL_BYTES = 32 << 20
 """The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
+MAX_LISTED_KEYS = 1 << 17
 
+Key = Annotated[int, Field(ge=0, lt=1 << 64)]
 Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
@@ -171,6 +173,33 @@ class PullRows(RequestMessage[PullRowsReply]):
     step: Count | None
     zeros: bool = False
     in_step: bool = False
+
+
+@message(83)
+class ListedRows:
+    """Reply to `ListRows`. Body: ``count`` ascending keys, padded to `MAX_LISTED_KEYS`.
+
+    Attributes:
+        next: The ``start`` of the next request; None if the slice has no further rows.
+    """
+
+    version: SliceVersion
+    count: Annotated[int, Field(ge=0, le=MAX_LISTED_KEYS)]
+    next: Key | None
+
+
+@message(82)
+class ListRows(RequestMessage[ListedRows]):
+    """Request the keys from ``start`` on that have a row in one slice, at the start of ``step``.
+
+    ``store`` is the position of the sparse table in `TableSpec.sparse_tables`.
+    """
+
+    table: str
+    slices: Annotated[list[SliceRef], Field(min_length=1, max_length=1)]
+    store: Count
+    step: Count
+    start: Key
 
 
 @message(71)

@@ -42,6 +42,7 @@ from paramserver.shard.messages import (
     EvictReply,
     Initialize,
     InitializeReply,
+    ListRows,
     Pull,
     PullReply,
     PullRows,
@@ -287,6 +288,19 @@ class Shard:
             return Response(PullRowsReply(versions), weights)
 
         return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
+
+    @handles(ListRows)
+    def _list_rows(self, request: Request[ListRows]) -> HandlerResult:
+        message = request.message
+        table, slices = self._find(request, message.table, message.slices)
+
+        def read(ready: bool) -> Response:
+            if not ready:
+                reason = replies.why_unreadable(table, slices, message.step)
+                raise NotReady(f"table {table.name!r} {reason}")
+            return Response(*row_requests.list_rows(message, slices[0]))
+
+        return self._read(request, table, slices, message.step, read, uncommitted=False)
 
     def _read(
         self,

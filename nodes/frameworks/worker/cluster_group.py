@@ -23,6 +23,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import SaveState
 from nodes.frameworks.messages import SETUP
 from paramserver.base import Floats, Span
+from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
 from paramserver.training import Collective, ScriptReplica, StepSummary, Total
 
@@ -145,6 +146,18 @@ class ClusterGroup:
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
         """See `Collective.finish`."""
         self._post(lambda: self._collective.finish(parts, examples))
+
+    def pull_rows(self, step: int, table: int, keys: Keys, training: bool) -> Floats:
+        """See `ReplicaRows.pull_rows`."""
+        return self._call(partial(self._replica.rows.pull_rows, step, table, keys, training))
+
+    def push_rows(self, step: int, rows: Rows) -> None:
+        """See `ReplicaRows.push_rows`."""
+        self._call(partial(self._replica.rows.push_rows, step, rows))
+
+    def all_rows(self, step: int, table: int) -> RowBlock:
+        """See `ReplicaRows.all_rows`."""
+        return self._call(partial(self._replica.rows.all_rows, step, table))
 
     def report_step(self, summary: StepSummary) -> None:
         """See `Group.report_step`."""

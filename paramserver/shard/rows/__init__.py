@@ -12,4 +12,5 @@ sparse table, or its admission counters. A *partition* holds all stores of one s
     optimizers        the arithmetic of the sparse optimizers
     requests          validates the rows in pulls and pushes, and answers pulls
     scan              reads pinned rows in key order
+    local             all rows in one process, for a script without a cluster
 """

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
+
 from paramserver.config import KEY_BYTES, Rows, read_blocks
 from paramserver.errors import BadMessage, NonFinite, Rejected, StepNotOpen
-from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
-from paramserver.shard.rows.update import read_rows, split_rows
+from paramserver.shard.messages import (
+    MAX_LISTED_KEYS,
+    MAX_PULL_BYTES,
+    ListedRows,
+    ListRows,
+    PullRows,
+    SliceVersion,
+)
+from paramserver.shard.rows.update import list_keys, read_rows, split_rows
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.engine.magnitude import is_finite
@@ -100,3 +109,15 @@ def pull(
         table.memory.require_room(table.name, new_bytes)
     pairs = zip(slices, versions, strict=True)
     return [SliceVersion(slice_.chain_version, v.n, v.step) for slice_, v in pairs], body
+
+
+def list_rows(message: ListRows, slice_: Slice) -> tuple[ListedRows, list[memoryview]]:
+    """Answer a `ListRows`, or raise `Rejected` if the slice has no such sparse table."""
+    if (rows := slice_.rows) is None or message.store >= len(rows.tables):
+        raise Rejected(f"table {message.table!r} has no sparse table number {message.store}")
+    version = slice_.version(message.step, uncommitted=False)
+    limit = min(MAX_PULL_BYTES // rows.stores[message.store].row_bytes, MAX_LISTED_KEYS)
+    keys, following = list_keys(rows, message.store, version.n, message.start, limit)
+    found = SliceVersion(slice_.chain_version, version.n, version.step)
+    body = np.pad(keys, (0, MAX_LISTED_KEYS - len(keys)))
+    return ListedRows(found, len(keys), following), [body.data.cast("B")]

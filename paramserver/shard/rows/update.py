@@ -91,6 +91,22 @@ def read_rows(
     return weights, len(new) * store.row_bytes
 
 
+def list_keys(
+    partition: RowPartition, table: int, n: int, start: int, limit: int
+) -> tuple[Keys, int | None]:
+    """Examine a sparse table's first ``limit`` keys from ``start`` on, at update count ``n``.
+
+    Returns those that have a row, in ascending order, and the next key if there is one.
+    """
+    keys, following = partition.stores[table].keys(), None
+    keys = keys[keys >= np.uint64(start)]
+    if len(keys) > limit:
+        keys.partition(limit)
+        keys, following = keys[:limit], int(keys[limit])
+    keys = np.unique(keys)
+    return keys[~lacks_row(partition.tables[table], partition.read(table, keys, n), n)], following
+
+
 def missing_bytes(partition: RowPartition, rows: Rows) -> int:
     """Return the bytes of memory needed for those of a gradient's ``rows`` that do not exist yet."""
     size = 0

@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import tempfile
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, RunLog
+from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, ModelExport, RunLog
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.scheduler.messages import RequestCheckpoint
 from paramserver.training.driver.saver import RunSaver
@@ -75,11 +76,18 @@ class ScriptSaver(RunSaver):
             await super().save_final(result, timeout)
 
     async def _export(self, result: Result, checkpoint: Checkpoint | None, *, final: bool) -> None:
-        await self._blocking(self._write_script_model, None if final else checkpoint)
+        checkpointer = self._checkpointer
+        with checkpointer.new_export() as rows:
+            if self._spec.table.rows and checkpoint is not None:
+                await checkpointer.export_checkpoint(checkpoint, rows)
+            elif self._spec.table.rows and self._state is not None:
+                async with checkpointer.snapshots.session(export=True) as pin:
+                    await checkpointer.export_snapshot(await pin(self._state[1]), rows)
+            await self._blocking(self._write_script_model, None if final else checkpoint, rows)
         result.model_file = str(self._output / MODEL_FILE)
 
-    def _write_script_model(self, checkpoint: Checkpoint | None) -> None:
-        """Write the model of ``checkpoint``, or else of the newest state."""
+    def _write_script_model(self, checkpoint: Checkpoint | None, rows: ModelExport) -> None:
+        """Write the model of ``checkpoint``, or else of the newest state, with the same step's rows."""
         if (export := self._plan.export_state) is None:
             return
         try:
@@ -89,6 +97,6 @@ class ScriptSaver(RunSaver):
                     checkpoint.fetch(STATE_FILE, file)
                 elif self._state is not None:
                     file = self._state[0]
-                export(file, self._output / MODEL_FILE)
+                rows.save(self._output / MODEL_FILE, partial(export, file))
         except (OSError, NotReady) as error:
             raise StorageFailed(f"cannot write the model in {self._output}: {error}") from error

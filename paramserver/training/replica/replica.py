@@ -17,6 +17,7 @@ from paramserver.shard.reducer.messages import MAX_PARTS
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
 from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
 from paramserver.training.replica.layout import parts_of
+from paramserver.training.replica.rows import ReplicaRows
 from paramserver.training.replica.session import Session, reportable
 
 log = logging.getLogger(__name__)
@@ -44,13 +45,14 @@ class ScriptReplica:
         spec: The run.
         start: The state to continue from, or None to start at the script's top. The script must go to
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
+        rows: The run's sparse tables.
     """
 
     def __init__(
         self, session: Session, store: StateStore, plan: ReplicaPlan, start: Path | None
     ) -> None:
         self.spec, self.start = session.spec, start
-        self._session, self._store = session, store
+        self._session, self._store, self.rows = session, store, ReplicaRows(session)
         self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
         self._count = 0  # the collectives under the adopted plan
         self._current: Collective | None = None
@@ -144,7 +146,8 @@ class ScriptReplica:
     async def saved(self, file: Path) -> None:
         """Publish the state that `boundary` or `end` has asked for.
 
-        The upload continues in the background, unless the worker is about to end.
+        The upload continues in the background, unless the worker is about to end. A checkpoint with
+        sparse tables is awaited too: without this worker, the table cannot leave the state's step.
         """
         session, purpose = self._session, self._purpose
         plan, outcome = purpose.admitting, purpose.outcome
@@ -155,8 +158,9 @@ class ScriptReplica:
             self._checkpoint = max(self._checkpoint, session.state.checkpoint)
             session.add_record(ScriptRecord("saved", session.step))
         self._publishing = session.spawn(self._publish(state, purpose))
-        if outcome is not None:
+        if outcome is not None or (purpose.checkpoint and self.spec.table.rows):
             await session.until(lambda: self._publishing is None)
+        if outcome is not None:
             await self._say_goodbye(outcome)
 
     async def _publish(self, state: SavedState, purpose: _Purpose) -> None:
