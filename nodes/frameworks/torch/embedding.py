@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from nodes.frameworks.torch.row_sources import RowSource, StoredRows, TableRows
+from nodes.frameworks.torch.row_sources import RowSource, RunRows, StoredRows, TableRows
 from paramserver.base import Floats
 from paramserver.config import RowsSpec, SparseOptimizer, format_spec_error, ids_of
 from paramserver.errors import UserError
@@ -116,19 +116,29 @@ class RowModule(torch.nn.Module):
         return module
 
     def rows(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the ids, int64 [n], and their rows, float32 [n, dim], after training or loading.
+        """Return the ids, int64 [n], and their rows, float32 [n, dim], in arbitrary order.
 
-        The order is arbitrary. The rows are not copied.
+        The rows of a run are downloaded from the shards. Loaded rows are not copied.
 
         Raises:
-            UserError: The rows are on the shards.
+            UserError: The module is `from_table`.
         """
-        if not isinstance(source := self.source, StoredRows):
-            raise UserError("rows() is not available while the rows are on the shards")
+        source = self.source.download() if isinstance(self.source, RunRows) else self.source
+        if not isinstance(source, StoredRows):
+            raise UserError("rows() is not available in a module that is from_table()")
         return torch.from_numpy(ids_of(source.unsigned_keys)), source.weights
 
     def attach(self, source: RowSource) -> None:
-        """Make this module look up its embedding rows in ``source`` from now on."""
+        """Make this module look up its embedding rows in ``source`` from now on.
+
+        Raises:
+            UserError: A run trains the module, whose model file would then have other rows.
+        """
+        if isinstance(self.source, RunRows):
+            raise UserError(
+                f"cannot load rows into an {type(self).__name__} that a run trains: load them into a "
+                "new instance of the model"
+            )
         self.source, self._missed_rows = source, False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -201,12 +211,12 @@ class Embedding(RowModule):
     """An embedding like ``torch.nn.Embedding``, whose rows are on the shards. Any int64 is a valid id.
 
     A worker holds only the rows of its microbatch. An id gets a row when it is first trained. Outside
-    the training loop, an id without a row reads as zeros.
+    the loop over microbatches, an id without a row reads as zeros.
 
     Args:
         embedding_dim (int): The number of weights in a row.
         optimizer (SparseOptimizer): Updates the rows. The model's own optimizer, its scheduler and
-            the run's clipping apply only to the other parameters.
+            gradient clipping apply only to the other parameters.
         padding_idx (int | None): An id that reads as zeros, and never gets a row. A negative value is
             an ordinary id, not an index from the end.
         device (torch.device | None): The device of the output.
@@ -294,7 +304,7 @@ def row_modules(model: torch.nn.Module) -> dict[str, RowModule]:
     A module that occurs several times in the model is returned only once.
     """
     return {
-        path or "embedding": module
+        path.replace("_orig_mod.", "") or "embedding": module
         for path, module in model.named_modules()
         if isinstance(module, RowModule)
     }

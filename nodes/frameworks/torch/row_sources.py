@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
@@ -37,8 +38,8 @@ class RowSource(Protocol):
 class StoredRows:
     """A `RowSource` whose rows are held by this process, and are not trained.
 
-    A new module has such a source without any rows. The module gets a source with rows when a run
-    finishes, or when it loads a state dict or a model file.
+    A new module has such a source without any rows. The module gets a source with rows when it loads
+    a state dict or a model file, or is copied from a module that a run trains.
 
     Args:
         keys: int64 [rows] on the CPU. Viewed as uint64, these are the results of
@@ -46,7 +47,7 @@ class StoredRows:
         weights: float32 [rows, dim] on the CPU. Both tensors may be memory-mapped, and are not copied.
 
     Attributes:
-        in_loop: True while this process is in the loop of a run.
+        in_loop: True while this process computes a microbatch of a run.
     """
 
     in_loop: ClassVar[bool] = False
@@ -97,21 +98,57 @@ class StoredRows:
         if self.in_loop and not len(self):
             raise UserError(
                 "the loop called an embedding module that is not part of the model, or is a copy of "
-                "one, so it has no rows: pass prepare() one module with all that is trained"
+                "one, so it has no rows: pass prepare() all modules that are trained"
             )
-        return Lookup(lookup_rows(self.unsigned_keys, self.weights.numpy(), ids), _refuse_gradient)
+        return Lookup(lookup_rows(self.unsigned_keys, self.weights.numpy(), ids), refuse_gradient)
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the ids and their embedding rows, as entries for the module's ``state_dict``."""
         return {"keys": self.keys, "weights": self.weights}
 
 
-def _refuse_gradient(gradient: Floats) -> None:
+def refuse_gradient(gradient: Floats) -> None:
+    """Raise `UserError` for a gradient of rows that are not being trained."""
     raise UserError(
-        "an embedding module got a gradient that nothing would apply: rows train only inside "
-        "`for batch in run.batches(…)`, or with from_table(). To keep them fixed, call its "
+        "an embedding module got a gradient that nothing would apply: rows train only with "
+        "run.backward(), or with from_table(). To keep them fixed, call its "
         "requires_grad_(False)"
     )
+
+
+class RunRows:
+    """The `RowSource` of a module that a run trains. A copy of it is a `StoredRows`.
+
+    Args:
+        read: Looks up ids in the run's sparse table.
+        download: Returns all of its current rows.
+    """
+
+    _is_hidden: ClassVar[bool] = False
+
+    def __init__(self, read: Callable[[Ids], Lookup], download: Callable[[], StoredRows]) -> None:
+        self._read, self.download = read, download
+
+    @classmethod
+    @contextlib.contextmanager
+    def hidden(cls) -> Iterator[None]:
+        """Leave the rows out of all state dicts within the block, because the shards keep them."""
+        earlier, cls._is_hidden = cls._is_hidden, True
+        try:
+            yield
+        finally:
+            cls._is_hidden = earlier
+
+    def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
+        """Pull the current rows of ``ids``. Outside a microbatch, an id without a row reads as zeros."""
+        return self._read(ids)
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Download the keys and rows, as entries for the module's ``state_dict``."""
+        return {} if self._is_hidden else self.download().tensors()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return StoredRows, tuple(self.download().tensors().values())
 
 
 class TableRows:

@@ -1,181 +1,274 @@
-"""Connects a model's embedding modules to the sparse tables of a run."""
+"""Connects a script's embedding modules to the sparse tables of its run.
+
+A microbatch's row gradients travel with its metrics, so every worker gets all of them, and adds them in
+the same order. They then wait in place of ``.grad`` of the module's ``anchor``: ``zero_grad()`` discards
+them, and the step of the anchor's optimizer releases them. The rows therefore skip the steps that the
+other parameters skip.
+
+The table takes exactly one step for each step of the script, even without any gradient, so a saved state
+and the rows belong together if their steps are equal. That step is pushed when it is first needed:
+before a read, before the next loop over microbatches, or before the state is saved.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple
 
 import numpy as np
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from nodes.frameworks.description import Description
+from nodes.frameworks.loop.script import Script
 from nodes.frameworks.torch.embedding import RowModule, row_modules
-from nodes.frameworks.torch.model import checksum
-from nodes.frameworks.torch.row_sources import Lookup, StoredRows
+from nodes.frameworks.torch.row_sources import Lookup, RunRows, StoredRows, refuse_gradient
+from nodes.frameworks.worker import current_group
 from paramserver.base import Floats
-from paramserver.checkpoint import MappedRows
-from paramserver.config import Ids
-from paramserver.errors import UserError
-from paramserver.training import RowGradient
+from paramserver.config import Ids, RowBlock, add_blocks, coalesce, distinct_keys, parse_table_spec
+from paramserver.errors import ParamserverError, UserError
+from paramserver.shard import LocalRows
 
-COMPARED_ROWS = 256
-"""The approximate number of rows of a frozen module that the workers of a script compare."""
+
+class _Pending(NamedTuple):
+    """A module's gradient from ``step``, and the version of the anchor's ``.grad`` that stands for it."""
+
+    block: RowBlock
+    step: int
+    version: int
 
 
 class SparseTables:
-    """The embedding modules of a model, and the rows and gradients of the current microbatch.
+    """A script's trained embedding modules and their gradients. Get the instance from `tables_of`."""
 
-    Args:
-        model: The script's module.
-        optimizer: Its optimizer.
-        trained: The parameters that require a gradient and are in the optimizer.
-        pull: Returns the rows of a table's distinct ids, as of the current step.
+    def __init__(self, script: Script) -> None:
+        self._script = script
+        self._modules: dict[str, RowModule] = {}  # in the order of `TableSpec.sparse_tables`
+        self._table: Any = None
+        self._is_first = True
+        self._table_step: int | None = None
+        self._pending: dict[str, _Pending] = {}
+        self._released: dict[str, RowBlock] = {}
+        self._microbatch: dict[str, list[tuple[Ids, Floats]]] | None = None
+        self._collecting = False
+        script.before_save = self.push
 
-    Attributes:
-        specs: The sparse tables of the trained modules, by name.
-        settings: The size and a checksum of each frozen module, which must be the same on all workers.
+    def register(self, objects: Sequence[Any], description: Description) -> Description:
+        """Attach the modules among the arguments of ``prepare``, and add them to the description.
 
-    Raises:
-        UserError: A module cannot be trained as the script has set it up.
-    """
-
-    def __init__(
-        self,
-        model: Any,
-        optimizer: Any,
-        trained: Mapping[Any, str],
-        pull: Callable[[str, Ids], Floats],
-    ) -> None:
-        self._pull = pull
-        self._modules: dict[str, RowModule] = {}
-        self.settings: dict[str, str] = {}
-        for name, module in row_modules(model).items():
-            if not isinstance(source := module.source, StoredRows):
-                raise UserError(
-                    f"{name} is from_table(), whose pushes a run would repeat after a failure: "
-                    "create it with its own optimizer"
-                )
-            if module.anchor in trained:
-                _check_trainable(name, module, len(source))
-                self._modules[name] = module
-            elif len(source):
-                sample = checksum(source.weights[:: len(source) // COMPARED_ROWS + 1])
-                self.settings[f"the frozen {name}"] = f"{len(source):,} rows with checksum {sample}"
-            else:
-                raise UserError(
-                    f"{name} has no rows, and would get none: leave it unfrozen before the loop, and "
-                    "give the optimizer all of model.parameters()"
-                )
-        self._check_groups(optimizer)
-        self.specs = {name: module.spec for name, module in self._modules.items()}
-        self._pulled: dict[tuple[str, bytes], Floats] = {}
-        self._gradients: dict[str, list[RowGradient]] = {}
-        self._iteration, self._collecting = 0, False
-
-    def _check_groups(self, optimizer: Any) -> None:
-        anchors = {module.anchor: name for name, module in self._modules.items()}
-        groups = [group for group in optimizer.param_groups if group["params"]]
-        dense = {float(g["lr"]) for g in groups if any(p not in anchors for p in g["params"])}
-        for group in groups:
-            if dense and float(group["lr"]) not in dense:
-                raise UserError(
-                    f"the learning rate of {anchors[group['params'][0]]}'s parameter group would not "
-                    "apply to its rows: set it in the module's own optimizer"
-                )
-
-    def attach(self) -> None:
-        """Make the model's embedding modules read their rows from the run's sparse tables."""
-        StoredRows.in_loop = True
-        for name, module in self._modules.items():
-            module.attach(_RunRows(partial(self._read, name)))
-
-    def detach(self, final: Mapping[str, MappedRows]) -> None:
-        """Give each module its final rows from ``final``, or no rows if the run did not finish."""
-        StoredRows.in_loop = False
-        self.begin_batch()
-        for name, module in self._modules.items():
-            if name in final:
-                module.attach(StoredRows.of_arrays(*final[name].arrays))
-            else:
-                module.attach(StoredRows.empty(module.embedding_dim))
-
-    def begin_batch(self) -> None:
-        """Forget the rows and gradients of the previous microbatch."""
-        self._pulled = {}
-        self.begin_iteration()
-
-    def begin_iteration(self) -> None:
-        """Discard the gradients before the loop's body runs.
-
-        The pulled rows are kept, because the body may be repeating the same batch.
+        Raises:
+            UserError: A module cannot be trained as the script has set it up.
         """
-        self._iteration, self._gradients = self._iteration + 1, {}
+        groups = [g for one in objects if isinstance(one, torch.optim.Optimizer) for g in one.param_groups]
+        found: dict[str, RowModule] = {}
+        for model in (one for one in objects if isinstance(one, torch.nn.Module)):
+            for name, module in row_modules(model).items():
+                if _needs_table(name, module, groups) and found.setdefault(name, module) is not module:
+                    raise UserError(f"two models have an embedding named {name}: rename one of them")
+        if found and not self._is_first:
+            raise UserError(
+                f"{min(found)} needs a sparse table, but a run creates those at the first prepare(): "
+                "pass the module and its optimizer there too"
+            )
+        self._is_first = False
+        if not found:
+            return description
+        self._modules = {name: found[name] for name in sorted(found)}
+        specs = {name: module.spec for name, module in self._modules.items()}
+        description = Description.model_validate(dict(description) | {"rows": specs})
+        spec = {"size": 0, "rows": description.sparse_tables(self._script.group.seed)}
+        self._table = current_group() or LocalRows(parse_table_spec("model", spec))
+        for name, module in self._modules.items():
+            module.attach(RunRows(partial(self._read, name), partial(self._copy, name)))
+        return description
+
+    # Reading
+
+    def push(self) -> int:
+        """Bring the table up to date with the script, and return the table's step."""
+        steps: int = self._script.progress.steps
+        if self._table_step is None:  # a worker saves its state only after this method
+            self._table_step = steps
+        while self._modules and (self._table_step < steps or self._released):
+            rows = [
+                self._released.get(name, RowBlock.empty(module.embedding_dim))
+                for name, module in self._modules.items()
+            ]
+            self._table.push_rows(self._table_step, tuple(rows))
+            self._table_step, self._released = self._table_step + 1, {}
+        return self._table_step
+
+    def _copy(self, name: str) -> StoredRows:
+        return StoredRows.of_arrays(*self._table.all_rows(self.push(), [*self._modules].index(name)))
 
     def _read(self, name: str, ids: Ids) -> Lookup:
-        # A pull that fails returns zeros. A batch that is repeated to check the loop, or to
-        # recompute its activations, must still see the same rows each time.
-        key, iteration = (name, ids.tobytes()), self._iteration
-        if key not in self._pulled:
-            self._pulled[key] = self._pull(name, ids).copy()
+        (keys, positions), microbatch = distinct_keys(ids), self._microbatch
+        index = [*self._modules].index(name)
+        rows = self._table.pull_rows(self.push(), index, keys, microbatch is not None)
 
         def backward(gradient: Floats) -> None:
-            if iteration != self._iteration:
+            if self._microbatch is None:
+                refuse_gradient(gradient)
+            elif microbatch is not self._microbatch:
                 raise UserError(
-                    f"the loss uses rows that {name} returned in an earlier iteration, which other "
-                    "workers have not run: call it again"
+                    f"the loss uses rows that {name} returned before this microbatch: call it again"
                 )
-            if self._collecting:  # not in torch.autograd.grad()
-                self._gradients.setdefault(name, []).append(RowGradient(ids, gradient))
+            elif self._collecting:  # not in torch.autograd.grad()
+                self._microbatch.setdefault(name, []).append((ids, gradient.copy()))
 
-        return Lookup(self._pulled[key], backward)
+        return Lookup(rows.take(positions, axis=0), backward)
+
+    # A loop over microbatches
+
+    def begin(self) -> None:
+        """Prepare for a loop over microbatches, or raise `UserError` if a gradient cannot be kept."""
+        self.push()
+        for name, pending in list(self._pending.items()):
+            grad = self._modules[name].anchor.grad
+            if grad is None:
+                del self._pending[name]
+            elif pending.step != self._script.progress.steps or pending.version != grad._version:
+                raise _left_over(name)
+
+    def start(self) -> None:
+        """Prepare for the body of the script's loop."""
+        self._microbatch, StoredRows.in_loop = {}, True
 
     @contextlib.contextmanager
     def collecting(self) -> Iterator[None]:
-        """Collect the row gradients of the backward pass inside the block.
-
-        Any gradients that were collected earlier are discarded.
-        """
-        self._gradients, self._collecting = {}, True
+        """Collect the row gradients of the backward pass inside the block."""
+        self._collecting = True
         try:
             yield
         finally:
             self._collecting = False
 
-    def gradients(self) -> dict[str, RowGradient]:
-        """Return the gradient of each table that has one, from all calls of its module."""
-        return {
-            name: RowGradient(*map(np.concatenate, zip(*parts, strict=True)))
-            for name, parts in self._gradients.items()
-        }
+    def stop(self) -> dict[str, tuple[Ids, Floats]]:
+        """End the microbatch if there is one, and return its ids and their gradients by table."""
+        calls, self._microbatch, StoredRows.in_loop = self._microbatch or {}, None, False
+        return {name: _concatenate(own) for name, own in calls.items()}
+
+    def apply(self, trees: Sequence[Mapping[str, Any]], scale: float, scaler: Any) -> None:
+        """Add up the results of `stop`, once each anchor has its ``.grad``. ``scaler`` may be None."""
+        step = self._script.progress.steps
+        for name, module in self._modules.items():
+            if not (parts := [tree[name] for tree in trees if name in tree]):
+                continue
+            block = coalesce(*_concatenate(parts))
+            with np.errstate(all="ignore"):
+                factor = np.float32(scale / (scaler.get_scale() if scaler is not None else 1.0))
+                block = RowBlock(block.keys, block.values * factor)
+            if name in self._pending:
+                block = add_blocks(self._pending[name].block, block)
+            self._pending[name] = _Pending(block, step, module.anchor.grad._version)
+
+    def report_overflow(self, optimizers: Sequence[Any]) -> None:
+        """Make a GradScaler skip the step of each optimizer whose rows have an infinite gradient."""
+        for optimizer in optimizers if self._pending else ():
+            for name in self._pending_in(optimizer):
+                if not np.isfinite(self._pending[name].block.values).all():
+                    grads = [p.grad for p in _parameters(optimizer) if p.grad is not None]
+                    grad = max(grads, key=lambda one: 0 if one.is_sparse else one.numel())
+                    if grad.is_sparse or not grad.numel():  # then only the anchor can carry it
+                        grad = self._modules[name].anchor.grad
+                        grad.data = grad.new_empty(1)
+                    grad.data.fill_(math.inf)
+
+    # The optimizer's step
+
+    def _pending_in(self, optimizer: Any) -> list[str]:
+        own = set(_parameters(optimizer)) if self._pending else ()
+        return [name for name in self._pending if self._modules[name].anchor in own]
+
+    def release(self, optimizer: Any) -> None:
+        """Let the rows whose anchors are in ``optimizer`` take the step that it has just taken."""
+        step = self._script.progress.steps
+        for name in self._pending_in(optimizer):
+            pending = self._pending.pop(name)
+            # A GradScaler calls a fused optimizer even after an overflow.
+            if self._modules[name].anchor.grad is None or getattr(optimizer, "found_inf", False):
+                continue
+            if pending.step != step:
+                raise _left_over(name)
+            if self._table_step != step or name in self._released:
+                raise UserError(
+                    f"{name} would be a second update of the rows in step {step}, but they take only "
+                    "one: step each optimizer once, with no embedding call or loop in between"
+                )
+            if not np.isfinite(pending.block.values).all():
+                raise ParamserverError(
+                    f"training diverged: the gradient of {name} has NaN or infinity in step {step}"
+                )
+            self._released[name] = pending.block
 
 
-def _check_trainable(name: str, module: RowModule, rows: int) -> None:
-    if rows:
+def _parameters(optimizer: Any) -> list[Any]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _concatenate(parts: Sequence[tuple[Ids, Floats]]) -> tuple[Ids, Floats]:
+    return np.concatenate([ids for ids, _ in parts]), np.concatenate([rows for _, rows in parts])
+
+
+def _left_over(name: str) -> UserError:
+    return UserError(
+        f"the gradient of {name} cannot be accumulated over steps or zeroed in place: use a larger "
+        "batch, and call optimizer.zero_grad() without set_to_none=False in every step"
+    )
+
+
+def _needs_table(name: str, module: RowModule, groups: Sequence[Any]) -> bool:
+    """Return True if a module is to be trained and has no table yet; raise `UserError` if it cannot."""
+    source, anchor = module.source, module.anchor
+    if isinstance(source, RunRows):
+        return False
+    if not isinstance(source, StoredRows):
+        raise UserError(
+            f"{name} is from_table(), whose pushes a run would repeat after a failure: create it with "
+            "its own optimizer"
+        )
+    own = [group for group in groups if any(p is anchor for p in group["params"])]
+    is_trained = anchor.requires_grad and bool(own)
+    rates = {float(g.get("lr", 0)) for g in groups if any(p.numel() for p in g["params"])}
+    if not is_trained and not len(source):
+        raise UserError(
+            f"{name} has no rows, and would get none: leave it unfrozen until prepare(), and give the "
+            "optimizer all of model.parameters()"
+        )
+    if is_trained and len(source):
         raise UserError(
             f"{name} already has rows, but a run starts with empty tables: continue training with "
             "`paramserver run --resume`, or freeze it with requires_grad_(False)"
         )
-    if module.anchor._backward_hooks or module.anchor._post_accumulate_grad_hooks:
+    if is_trained and rates and float(own[0].get("lr", 0)) not in rates:
+        raise UserError(
+            f"the learning rate of {name}'s parameter group would not apply to its rows: set it in the "
+            "module's own optimizer"
+        )
+    if is_trained and (anchor._backward_hooks or anchor._post_accumulate_grad_hooks):
         raise UserError(
             f"{name}.anchor has a gradient hook, which would not see the gradient of the rows: "
             "register it on the module's output"
         )
+    return is_trained
 
 
-class _RunRows:
-    """The `RowSource` of a trained module during the loop, which reads from the run's shards."""
+_tables: dict[Script, SparseTables] = {}
 
-    def __init__(self, read: Callable[[Ids], Lookup]) -> None:
-        self._read = read
 
-    def read(self, ids: Ids, module: object) -> Lookup:
-        return self._read(ids)
+def tables_of(script: Script) -> SparseTables:
+    """Return the sparse tables that all of a script's calls of ``prepare`` share."""
+    if script not in _tables:
+        _tables[script] = SparseTables(script)
+    return _tables[script]
 
-    def tensors(self) -> NoReturn:
-        raise UserError(
-            "the loop cannot save or load an embedding module, whose rows are on the shards: the run "
-            "writes checkpoints, and the code after the loop has the final rows"
-        )
 
-    def __reduce__(self) -> NoReturn:
-        self.tensors()
+def _after_step(optimizer: Any, *_: object) -> None:
+    for tables in list(_tables.values()):
+        tables.release(optimizer)
+
+
+register_optimizer_step_post_hook(torch.compiler.disable(_after_step))

@@ -12,6 +12,8 @@ import torch
 
 from nodes.frameworks.state import Framework, Layout
 from nodes.frameworks.state.framework import LOCAL, Bytes
+from nodes.frameworks.torch.embedding import row_modules
+from nodes.frameworks.torch.row_sources import RunRows
 
 
 @functools.cache
@@ -114,7 +116,8 @@ class _Torch(Framework):
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if isinstance(value, torch.nn.Module):
-            return "module", _capture_module(value)
+            with RunRows.hidden():
+                return "module", _capture_module(value)
         if isinstance(value, torch.optim.Optimizer):
             # It may train tensors that belong to no module, such as a temperature.
             parameters = _parameters(value)
@@ -141,7 +144,8 @@ class _Torch(Framework):
         if kind == "torch.Size":
             return torch.Size(tree)
         if kind == "module" and into is not None:
-            _restore_module(into, tree)
+            with RunRows.hidden():
+                _restore_module(into, tree)
         elif kind == "optimizer" and into is not None:
             _restore_optimizer(into, tree)
         else:
@@ -149,8 +153,13 @@ class _Torch(Framework):
         return into
 
     def frozen(self, value: Any) -> Mapping[str, Any]:
-        named = value.named_parameters() if isinstance(value, torch.nn.Module) else ()
-        return {_plain(name): p for name, p in named if not p.requires_grad}
+        if not isinstance(value, torch.nn.Module):
+            return {}
+        frozen = {_plain(name): p for name, p in value.named_parameters() if not p.requires_grad}
+        with RunRows.hidden():
+            for name, module in row_modules(value).items():
+                frozen |= {f"{name}.{key}": one for key, one in module.source.tensors().items()}
+        return frozen
 
     def get_generators(self) -> dict[str, bytes]:
         states = {"cpu": torch.get_rng_state()}
