@@ -41,16 +41,19 @@ class Recommender(nn.Module):
 model = Recommender()
 optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
 
-run = paramserver.torch.prepare(model, optimizer, loader)
-for users, items, labels in run.batches(epochs=4):
-    optimizer.zero_grad()
-    run.backward(binary_cross_entropy_with_logits(model(users, items), labels))
-    optimizer.step()
-torch.save(model.state_dict(), "recommender.pt")
+run = paramserver.torch.prepare(model, optimizer)
+for _ in run.epochs(4):
+    for batch in run.steps(loader):
+        optimizer.zero_grad()
+        for users, items, labels in batch:
+            run.backward(binary_cross_entropy_with_logits(model(users, items), labels))
+        optimizer.step()
 
-served = Recommender()
-served.load_state_dict(torch.load("recommender.pt", mmap=True))
-users, items, labels = clicks[55_000:]
-with torch.no_grad():
-    accuracy = ((served(users, items) > 0) == labels).float().mean()
-print(f"{len(served.users.rows()[0])} users, accuracy {accuracy:.3f}")
+if run.is_main:
+    torch.save(model.state_dict(), "recommender.pt")
+    served = Recommender()
+    served.load_state_dict(torch.load("recommender.pt", mmap=True))
+    users, items, labels = clicks[55_000:]
+    with torch.no_grad():
+        accuracy = ((served(users, items) > 0) == labels).float().mean()
+    print(f"{len(served.users.rows()[0])} users, accuracy {accuracy:.3f}")

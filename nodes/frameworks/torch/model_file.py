@@ -45,10 +45,6 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     for name, module in modules.items():
         if name not in tables and not any(map(len, module.source.tensors().values())):
             raise BadCheckpoint(f"{path} has no rows for {name}")
-    for name, rows in tables.items():
-        if name not in modules or modules[name].embedding_dim != rows.dim:
-            raise BadCheckpoint(f"{path}: the model has no embedding {name} of width {rows.dim}")
-        rows.verify()
     sparse = {
         tensor for n, rows in tables.items() for tensor in row_tensors(n, len(rows), rows.dim)
     }
@@ -57,6 +53,12 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     # A file with several models has the name of each one's class before its tensors' names.
     prefix = "" if expected.keys() & stored else f"{TORCH.label(model)}."
     dense = {name.removeprefix(prefix): name for name in stored if name.startswith(prefix)}
+    if prefix and dense:
+        tables = {name: rows for name, rows in tables.items() if name in modules}
+    for name, rows in tables.items():
+        if name not in modules or modules[name].embedding_dim != rows.dim:
+            raise BadCheckpoint(f"{path}: the model has no embedding {name} of width {rows.dim}")
+        rows.verify()
     dense = dense or {name: name for name in stored}
     if unknown := set(dense) - expected.keys():
         raise BadCheckpoint(f"{path} has the tensor {min(unknown)}, which the model lacks")

@@ -24,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop.script import Script
+from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.torch.embedding import RowModule, row_modules
 from nodes.frameworks.torch.row_sources import Lookup, RunRows, StoredRows, refuse_gradient
 from nodes.frameworks.worker import current_group
@@ -79,7 +80,7 @@ class SparseTables:
         self._modules = {name: found[name] for name in sorted(found)}
         specs = {name: module.spec for name, module in self._modules.items()}
         description = Description.model_validate(dict(description) | {"rows": specs})
-        spec = {"size": 0, "rows": description.sparse_tables(self._script.group.seed)}
+        spec = {"size": 0, "rows": description.sparse_tables(ScriptConfig().seed)}
         self._table = current_group() or LocalRows(parse_table_spec("model", spec))
         for name, module in self._modules.items():
             module.attach(RunRows(partial(self._read, name), partial(self._copy, name)))
