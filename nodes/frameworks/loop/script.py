@@ -87,6 +87,7 @@ class Script:
         has_skipped: True from the first skipped loop until this worker has caught up.
         saved_source: The position in the data at which this worker has joined.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
+        before_save: Brings what is not in the state, such as sparse tables, to the state's step.
     """
 
     def __init__(self, framework: Framework) -> None:
@@ -102,6 +103,7 @@ class Script:
         self._drift, self._kind = Drift(self.state, framework, self.exchange), ""
         self.saved_source: Any = None
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
+        self.before_save: Callable[[], None] = lambda: None
 
     @property
     def is_main(self) -> bool:
@@ -238,6 +240,7 @@ class Script:
             raise UserError("the script has ended before the loop in which its state was saved")
         if (check := self.check_state()) is not None:
             check()
+        self.before_save()
         source = self.loops[-1].source if self._position and self._position[-1] != END else None
         tree = {"position": self._position, "progress": vars(self.progress)}
         self.state.save(path, tree | {"source": source.state() if source is not None else None})

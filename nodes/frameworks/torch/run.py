@@ -13,9 +13,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
 from nodes.frameworks.loop import Run
+from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
+from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import ParamserverError, UserError
@@ -100,6 +102,8 @@ class TorchRun(Run):
             ),
             row_slices=row_slices,
         )
+        self._tables = tables_of(script_of(TORCH))
+        description = self._tables.register(objects, description)
         seed = torch.initial_seed()
         super().__init__(TORCH, objects, description, seed=seed, max_microbatch_size=limit)
         _runs.add(self)
@@ -189,7 +193,10 @@ class TorchRun(Run):
     def _gradients(self) -> TorchGradients:
         if self._optimized != self._count_optimized():
             self._find_tensors()
-        self._collecting = TorchGradients(
+        self._collecting = GradientsWithRows(
+            self._tables,
+            self._optimizers,
+            next((scaler for scaler in self._scalers if scaler.is_enabled()), None),
             self._names,
             self._buffers,
             expects_overflow=any(scaler.is_enabled() for scaler in self._scalers),

@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,9 +25,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.loop import Microbatch, SubtreeSum
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.torch.embedding import RowModule, row_modules
+from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.row_sources import Lookup, RunRows, StoredRows, refuse_gradient
 from nodes.frameworks.worker import current_group
 from paramserver.base import Floats
@@ -55,7 +59,7 @@ class SparseTables:
         self._released: dict[str, RowBlock] = {}
         self._microbatch: dict[str, list[tuple[Ids, Floats]]] | None = None
         self._collecting = False
-        script.before_save = self.push
+        script.before_save = self._before_save
 
     def register(self, objects: Sequence[Any], description: Description) -> Description:
         """Attach the modules among the arguments of ``prepare``, and add them to the description.
@@ -63,12 +67,19 @@ class SparseTables:
         Raises:
             UserError: A module cannot be trained as the script has set it up.
         """
-        groups = [g for one in objects if isinstance(one, torch.optim.Optimizer) for g in one.param_groups]
+        groups = [
+            g for one in objects if isinstance(one, torch.optim.Optimizer) for g in one.param_groups
+        ]
         found: dict[str, RowModule] = {}
         for model in (one for one in objects if isinstance(one, torch.nn.Module)):
             for name, module in row_modules(model).items():
-                if _needs_table(name, module, groups) and found.setdefault(name, module) is not module:
-                    raise UserError(f"two models have an embedding named {name}: rename one of them")
+                if (
+                    _needs_table(name, module, groups)
+                    and found.setdefault(name, module) is not module
+                ):
+                    raise UserError(
+                        f"two models have an embedding named {name}: rename one of them"
+                    )
         if found and not self._is_first:
             raise UserError(
                 f"{min(found)} needs a sparse table, but a run creates those at the first prepare(): "
@@ -77,6 +88,10 @@ class SparseTables:
         self._is_first = False
         if not found:
             return description
+        for model in (one for one in objects if isinstance(one, torch.nn.Module)):
+            for name, _ in chain(model.named_parameters(), model.named_buffers()):
+                if re.fullmatch(r"rows\.(.*\.)?(keys|weights|checksums)", name):
+                    raise UserError(f"model files reserve the name {name} for rows: rename it")
         self._modules = {name: found[name] for name in sorted(found)}
         specs = {name: module.spec for name, module in self._modules.items()}
         description = Description.model_validate(dict(description) | {"rows": specs})
@@ -102,8 +117,16 @@ class SparseTables:
             self._table_step, self._released = self._table_step + 1, {}
         return self._table_step
 
+    def _before_save(self) -> None:
+        self.push()
+        for anchor in (module.anchor for module in self._modules.values()):
+            if anchor.grad is not None and anchor.grad.numel():  # see `report_overflow`
+                anchor.grad = None
+
     def _copy(self, name: str) -> StoredRows:
-        return StoredRows.of_arrays(*self._table.all_rows(self.push(), [*self._modules].index(name)))
+        return StoredRows.of_arrays(
+            *self._table.all_rows(self.push(), [*self._modules].index(name))
+        )
 
     def _read(self, name: str, ids: Ids) -> Lookup:
         (keys, positions), microbatch = distinct_keys(ids), self._microbatch
@@ -204,6 +227,48 @@ class SparseTables:
                     f"training diverged: the gradient of {name} has NaN or infinity in step {step}"
                 )
             self._released[name] = pending.block
+
+
+class GradientsWithRows(TorchGradients):
+    """Collects the gradients of the rows as well. ``scaler`` is the enabled GradScaler, or None."""
+
+    def __init__(
+        self,
+        tables: SparseTables,
+        optimizers: Sequence[Any],
+        scaler: Any,
+        *rest: Any,
+        **options: Any,
+    ) -> None:
+        tables.begin()
+        super().__init__(*rest, **options)
+        self._tables, self._optimizers, self._scaler = tables, optimizers, scaler
+
+    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+        """See `TorchGradients.start`."""
+        super().start(microbatch, sums)
+        self._tables.start()
+
+    def backward(self, loss: Any, options: dict[str, Any]) -> None:
+        """See `TorchGradients.backward`."""
+        with self._tables.collecting():
+            super().backward(loss, options)
+
+    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+        """Return the result of `TorchGradients.stop`, and the microbatch's row gradients."""
+        return super().stop(microbatch, sums), self._tables.stop()
+
+    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+        """See `TorchGradients.apply`."""
+        super().apply(arrays, scale, [dense for dense, _ in trees])
+        self._tables.apply([rows for _, rows in trees], scale, self._scaler)
+        if self._scaler is not None:
+            self._tables.report_overflow(self._optimizers)
+
+    def close(self) -> None:
+        """See `TorchGradients.close`."""
+        super().close()
+        self._tables.stop()
 
 
 def _parameters(optimizer: Any) -> list[Any]:

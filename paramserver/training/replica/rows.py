@@ -19,7 +19,7 @@ import numpy as np
 from paramserver.base import Backoff, Floats, Span
 from paramserver.client import GroupCall, PartialSum, StepPush, TableClient
 from paramserver.config import Keys, RowBlock, Rows
-from paramserver.errors import DeadlineExceeded, TryAgain
+from paramserver.errors import TryAgain
 from paramserver.shard.messages import MAX_LISTED_KEYS, ListRows, SliceVersion
 from paramserver.training.context import run_router
 from paramserver.training.replica.session import Session
@@ -94,7 +94,7 @@ class ReplicaRows:
             while not result:
                 try:
                     result.append(await work())
-                except (*TRANSIENT_ERRORS, DeadlineExceeded):
+                except TRANSIENT_ERRORS:
                     deadline = deadline or session.clock() + session.spec.recovery_timeout
                     if session.clock() > deadline:
                         raise

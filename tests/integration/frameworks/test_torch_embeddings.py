@@ -2,12 +2,15 @@
 
 # ruff: noqa: E402
 import asyncio
+import contextlib
 import copy
+import os
 import re
-from collections.abc import Callable
+import runpy
+import signal
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,35 +22,27 @@ from safetensors.torch import load_file
 from torch import nn, optim
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
 from nodes.frameworks.description import Description
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import export_model
 from nodes.frameworks.torch.embedding import row_modules
-from nodes.frameworks.worker.loop import ScriptRun
+from nodes.frameworks.torch.state import TORCH
 from paramserver import SparseOptimizer
-from paramserver.checkpoint.rows import MappedRows
-from paramserver.config.spec.rows import initial_rows, keys_of
-from paramserver.errors import BadCheckpoint, Rejected, UserError
+from paramserver.checkpoint.rows import add_rows
+from paramserver.config.spec.rows import coalesce, initial_rows, keys_of
+from paramserver.errors import BadCheckpoint, ParamserverError, Rejected, UserError
 from paramserver.torch import Embedding, EmbeddingBag, load_model
 from tests.harness.cluster import SECRET, cluster
-from tests.harness.process import ROOT, run
-from tests.harness.scripts import PATIENCE, LocalRun, train, train_with_faults
+from tests.harness.gate import Gate
+from tests.harness.process import ROOT, Running, run
 from tests.integration.frameworks import torch_rows
-from tests.integration.frameworks.test_torch_semantics import local
-from tests.integration.frameworks.torch_models import (
-    SEED,
-    Problem,
-    build,
-    classification_loss,
-    train_elastic,
-    train_plain,
-)
 from tests.integration.frameworks.torch_rows import IDS, WORDS, Clicks, on_rows, words
 
-__all__ = ["local"]
 pytestmark = [pytest.mark.filterwarnings("ignore:Sparse invariant checks")]
 
+PATIENCE = 300.0
 SGD = SparseOptimizer(name="sgd", learning_rate=0.5)
 # An epsilon that exceeds the rounding errors of gradients that cancel out.
 OPTIMIZERS: dict[str, tuple[SparseOptimizer, Callable[..., Any]]] = {
@@ -63,78 +58,84 @@ OPTIMIZERS: dict[str, tuple[SparseOptimizer, Callable[..., Any]]] = {
 }
 
 
+@pytest.fixture(autouse=True)
+def new_script() -> Iterator[None]:
+    script_of.cache_clear()
+    torch.manual_seed(0)
+    yield
+    script_of.cache_clear()
+
+
 def initial_weights(model: nn.Module) -> dict[str, torch.Tensor]:
     """Return what each word's row starts as, in a run of a model's embedding modules."""
     specs = {name: module.spec for name, module in row_modules(model).items()}
-    tables = Description.model_construct(rows=specs, seed=SEED).sparse_tables()
+    tables = Description(framework="torch", rows=specs).sparse_tables(0)
     keys = keys_of(IDS.numpy())
     return {name: torch.from_numpy(initial_rows(spec, keys)) for name, spec in tables.items()}
 
 
-def on_torch(model: nn.Module, sparse: Callable[..., Any]) -> Problem:
-    """Return `on_rows` for plain PyTorch, with the initial rows of ``model``."""
+def on_torch(model: nn.Module) -> Clicks:
+    """Return `on_rows` for plain PyTorch, with the initial weights of ``model``."""
 
     def create(kind: str, *arguments: Any, **options: Any) -> nn.Module:
         return getattr(nn, kind)(WORDS, *arguments, sparse=True, **options)
 
-    loader, plain = words(), Clicks(create, torch.arange(WORDS))
+    plain = Clicks(create, torch.arange(WORDS))
+    plain.head.load_state_dict(model.head.state_dict())
     for name, weights in initial_weights(model).items():
         module = plain.get_submodule(name)
         module.weight.data = weights
         if module.padding_idx is not None:
             weights[0] = 0
-    both = (
-        optim.Adam(plain.head.parameters(), 0.01),
-        sparse([*plain.pair.parameters(), *plain.bags.parameters()]),
-    )
-    optimizer: Any = SimpleNamespace(
-        zero_grad=plain.zero_grad, step=lambda: [one.step() for one in both]
-    )
-    return Problem(plain, optimizer, loader)
+    return plain
+
+
+def fit(model: nn.Module, batches: Any) -> list[float]:
+    optimizer, losses = optim.Adam(model.parameters(), 0.01), []
+    training = paramserver.torch.prepare(model, optimizer, microbatches=3)
+    for batch in training.steps(batches):
+        optimizer.zero_grad()
+        for x, y in batch:
+            training.backward(cross_entropy(model(x), y))
+        optimizer.step()
+        losses.append(float(batch.loss))
+    return losses
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_training_matches_pytorch(name: str, local: LocalRun) -> None:
+def test_training_matches_pytorch(name: str) -> None:
     ours, theirs = OPTIMIZERS[name]
-    problem = build(partial(on_rows, ours))
-    model, reference = problem.model, build(partial(on_torch, problem.model, theirs))
-    problem.epochs = reference.epochs = 2
-    losses, start = train_plain(reference), initial_weights(model)
-    torch.manual_seed(SEED)
-    train_elastic(problem)
+    model, loader = on_rows(ours), words()
+    reference, start, batches = on_torch(model), initial_weights(model), [*loader, *loader]
+    dense = optim.Adam(reference.head.parameters(), 0.01)
+    sparse, losses = theirs([*reference.pair.parameters(), *reference.bags.parameters()]), []
+    for x, y in batches:
+        reference.zero_grad()
+        (loss := cross_entropy(reference(x), y)).backward()
+        dense.step()
+        sparse.step()
+        losses.append(loss.item())
 
-    reported = [event["metrics"]["loss"] for event in local.events if event["kind"] == "epoch"]
-    assert reported == pytest.approx(losses, abs=1e-5)
-    assert (model.head.weight - reference.model.head.weight).abs().max() < 1e-5
-    x = problem.loader.dataset.tensors[0]
+    assert fit(model, batches) == pytest.approx(losses, abs=1e-5)
+    assert (model.head.weight - reference.head.weight).abs().max() < 1e-5
+    x = loader.dataset.tensors[0]
     seen = {"pair": x[:, :3][x[:, :3] > 0], "bags.sum": x[x % 3 > 0], "bags.mean": x[x > 0]}
     assert not torch.equal(start["pair"][:, :2], start["bags.mean"])
     for table, used in seen.items():
         ids, rows = model.get_submodule(table).rows()
-        used, expected = used.unique(), reference.model.get_submodule(table).weight
+        used, expected = used.unique(), reference.get_submodule(table).weight
         assert sorted(ids.tolist()) == sorted(IDS[used].tolist())
         expected_rows = expected[used][IDS[used].argsort()]
         assert (rows[ids.argsort()] - expected_rows).abs().max() < 1e-5
         assert (expected[used] - start[table][used]).abs().max() > 0.01
-    assert (model(x) - reference.model(x)).abs().max() < 1e-5
+    assert (model(x) - reference(x)).abs().max() < 1e-5
 
 
-def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(
-    local: LocalRun, tmp_path: Path
-) -> None:
-    problem = build(partial(on_rows, SGD))
-    model, (x, y) = problem.model, problem.loader.dataset[:40]
-    x = x.index_fill(1, torch.tensor([0, 2]), WORDS - 1)
-    held_out = DataLoader(TensorDataset(x, y), batch_size=16)
-    problem.epochs = 1
-    train_elastic(
-        problem,
-        validation_loader=held_out,
-        validation_step=lambda batch: classification_loss(model, batch)[0],
-    )
-    (event,) = (event for event in local.events if event["kind"] == "validation")
+def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(tmp_path: Path) -> None:
+    model, loader = on_rows(SGD), words()
+    x = loader.dataset[:40][0].index_fill(1, torch.tensor([0, 2]), WORDS - 1)
+    fit(model, loader)
     expected = model(x)
-    assert event["metrics"]["loss"] == pytest.approx(cross_entropy(expected, y).item(), abs=1e-6)
     assert all(IDS[-1] not in module.rows()[0] for module in row_modules(model).values())
     assert not model.pair(IDS[-1]).any()
 
@@ -144,19 +145,24 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(
         return any(int(start, 16) <= tensor.data_ptr() < int(stop, 16) for start, stop in spans)
 
     file, saved = tmp_path / "model.safetensors", tmp_path / "model.pt"
-    assert is_mapped(model.state_dict()["pair.weights"], file)
+    script_of(TORCH).state.save(tmp_path / "state", None)
+    export_model(tmp_path / "state", file)
+    assert "pair.weights" not in load_file(file)
+    assert not any("pair.weights" in name for name in script_of(TORCH).state.checksums())
+    rows = {name: module.rows() for name, module in row_modules(model).items()}
+    add_rows(file, {name: coalesce(ids.numpy(), w.numpy()) for name, (ids, w) in rows.items()})
     torch.save(model.state_dict(), saved)
-    loaded, best, lacking = (on_rows(SGD).model for _ in range(3))
+    loaded, best, lacking = (on_rows(SGD) for _ in range(3))
     loaded.load_state_dict(torch.load(saved, mmap=True))
     assert is_mapped(loaded.pair.rows()[1], saved)
-    assert load_model(best, tmp_path / "best.safetensors") == []
-    assert is_mapped(best.pair.rows()[1], tmp_path / "best.safetensors")
+    assert load_model(best, file) == []
+    assert is_mapped(best.pair.rows()[1], file)
     for other in (loaded, best, copy.deepcopy(model)):
         assert torch.equal(other(x), expected)
 
     content = file.read_bytes()
-    model.state_dict()["pair.weights"].zero_()
-    assert not model.pair(IDS).any()
+    best.state_dict()["pair.weights"].zero_()
+    assert not best.pair(IDS).any()
     assert file.read_bytes() == content
     damaged, row = tmp_path / "damaged.safetensors", load_file(file)["rows.pair.weights"][0].numpy()
     damaged.write_bytes(content.replace(row.tobytes(), (-row).tobytes()))
@@ -181,24 +187,30 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(
     lacking.other = Embedding(4, optimizer=SGD)
     with pytest.raises(BadCheckpoint, match="has no rows for other"):
         load_model(lacking, file)
-    with pytest.raises(UserError, match="a gradient that nothing would apply"):
-        loaded(x).sum().backward()
+    for one in (loaded, model):
+        with pytest.raises(UserError, match="a gradient that nothing would apply"):
+            one(x).sum().backward()
+    with pytest.raises(UserError, match="load them into a new instance"):
+        model.load_state_dict(loaded.state_dict())
     with pytest.raises(UserError, match="pair already has rows"):
-        train_elastic(Problem(loaded, optim.SGD(loaded.parameters()), problem.loader))
+        fit(loaded, loader)
+    with pytest.raises(UserError, match=r"creates those at the first prepare\(\)"):
+        fit(on_rows(SGD), loader)
 
 
 def steps(model: nn.Module, *batches: list[int], body: Any = None, **options: Any) -> None:
     """Train for one step per list of ids; by default, the loss is the sum of their rows."""
-    loader: Any = DataLoader(list(map(torch.tensor, batches)), batch_size=1)
+    script_of.cache_clear()
     optimizer = options.pop("optimizer", None) or optim.SGD(model.parameters(), 0.5)
-    training = paramserver.torch.prepare(model, optimizer, loader, **options)
-    loop: Any = training.batches(1)
-    try:
-        for ids in loop:
-            training.backward(body(ids, training) if body else model(ids).sum())
-            optimizer.step()
-    finally:
-        loop.close()
+    before = options.pop("before", lambda _: optimizer.zero_grad())
+    after = options.pop("after", lambda _: optimizer.step())
+    training = paramserver.torch.prepare(model, optimizer, *options.pop("more", ()), **options)
+    for batch in training.steps([torch.tensor([ids]) for ids in batches]):
+        before(training.step)
+        with contextlib.closing(iter(batch)) as microbatches:
+            for ids in microbatches:
+                training.backward(body(ids, training) if body else model(ids).sum())
+        after(training.step)
 
 
 def as_dict(module: Embedding) -> dict[int, float]:
@@ -211,7 +223,7 @@ def counter(**options: Any) -> Embedding:
     return Embedding(1, optimizer=SGD, init_scale=0, **options)
 
 
-def test_a_model_of_only_embeddings_with_admission_and_expiry(local: LocalRun) -> None:
+def test_a_model_of_only_embeddings_with_admission_and_expiry() -> None:
     model = nn.ModuleDict({"all": counter(), "frequent": counter(admit_after=2)})
     model["recent"], model["alias"] = counter(expire_after=2), model["all"]
 
@@ -222,15 +234,10 @@ def test_a_model_of_only_embeddings_with_admission_and_expiry(local: LocalRun) -
     assert as_dict(model["all"]) == {1: -2, 2: -2, 3: -3, 4: -1}
     assert as_dict(model["frequent"]) == {2: -0.5, 3: -1}
     assert as_dict(model["recent"]) == {3: -1.5, 4: -0.5}
-    assert list(MappedRows.open(Path(str(local.result.model_file)))) == [
-        "all",
-        "frequent",
-        "recent",
-    ]
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # by the compiler, at a graph break
-def test_freezing_checkpointing_compiling_and_other_gradients(local: LocalRun) -> None:
+def test_freezing_checkpointing_compiling_and_other_gradients() -> None:
     fixed, model = counter(), nn.ModuleDict({name: counter() for name in ("late", "plain")})
     keys = torch.from_numpy(keys_of(np.array([7])).view(np.int64))
     fixed.load_state_dict({"anchor": torch.zeros(0), "keys": keys, "weights": torch.ones(1, 1) * 3})
@@ -238,29 +245,70 @@ def test_freezing_checkpointing_compiling_and_other_gradients(local: LocalRun) -
     compiled = torch.compile(lambda ids: model["late"](ids).sum(), backend="aot_eager")
 
     def body(ids: torch.Tensor, training: Any) -> torch.Tensor:
-        model["late"].requires_grad_(training.step >= 1)
         loss = (checkpoint(model["plain"], ids, use_reentrant=False) * fixed(ids)).sum()
         torch.autograd.grad(loss, [model["plain"].anchor], retain_graph=True)
         return loss + compiled(ids)
 
-    steps(model, [7, 8], [7, 9], body=body)
+    def before(step: int) -> None:
+        model.zero_grad()
+        model["late"].requires_grad_(step >= 1)
+
+    steps(model, [7, 8], [7, 9], body=body, before=before)
     assert as_dict(model["late"]) == {7: -0.5, 9: -0.5}
     assert as_dict(model["plain"]) == {7: -3, 8: 0, 9: 0}
     assert as_dict(fixed) == {7: 3}
 
 
-def test_a_failed_pull_is_not_taken_for_state_in_the_loop(
-    local: LocalRun, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pull, calls = ScriptRun._pull_rows, []
+@pytest.mark.parametrize("kind", ["plain", "fused", "only rows"])
+def test_rows_are_unscaled_and_skip_steps_with_the_other_parameters(kind: str) -> None:
+    model = nn.ModuleDict({"ids": counter()})
+    dense = model.dense = nn.Parameter(torch.zeros(0 if kind == "only rows" else 1))
+    optimizer = optim.SGD(model.parameters(), 0.5, fused=kind == "fused")
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
 
-    def failing_once(*arguments: Any) -> Any:
-        calls.append(None)
-        return pull(*arguments) * (len(calls) > 1)
+    def body(ids: torch.Tensor, training: Any) -> torch.Tensor:
+        rows = model["ids"](ids).sum() * (3e38 if training.step == 1 else 1)
+        return scaler.scale(rows + dense.sum() * (3e38 if training.step == 2 else 1))
 
-    monkeypatch.setattr(ScriptRun, "_pull_rows", failing_once)
-    steps(Embedding(2, optimizer=SGD, init_scale=1), [1], [2])
-    assert local.result.steps == 2
+    def after(_: int) -> None:
+        scaler.step(optimizer)
+        scaler.update()
+
+    steps(model, [0], [1], [2], [3], body=body, after=after, optimizer=optimizer, more=[scaler])
+    if kind == "only rows":
+        assert (as_dict(model["ids"]), scaler.get_scale()) == ({0: -0.5, 2: -0.5, 3: -0.5}, 4)
+    else:
+        assert (as_dict(model["ids"]), scaler.get_scale()) == ({0: -0.5, 3: -0.5}, 2)
+        assert dense.item() == -1
+
+
+def test_rows_follow_the_optimizers_calls() -> None:
+    model, seen = counter(), []
+    optimizer = optim.SGD(model.parameters(), 0.5)
+
+    def after(step: int) -> None:
+        if step != 1:
+            optimizer.step()
+        seen.append(model(torch.tensor(5)).item())
+
+    steps(model, [5], [5], [5], optimizer=optimizer, after=after)
+    assert seen == [-0.5, -0.5, -1]
+    with pytest.raises(UserError, match="cannot be accumulated over steps"):
+        steps(counter(), [1], [2], before=lambda _: None, after=lambda _: None)
+    with pytest.raises(ParamserverError, match="the gradient of embedding has NaN or infinity"):
+        steps(one := counter(), [1], body=lambda ids, _: one(ids).sqrt().sum())
+
+    both = nn.ModuleList([counter(), counter()])
+    first, second = (optim.SGD(module.parameters()) for module in both)
+    with pytest.raises(UserError, match="second update of the rows in step 0"):
+        steps(
+            both,
+            [1],
+            body=lambda ids, _: (both[0](ids) + both[1](ids)).sum(),
+            after=lambda _: (first.step(), both[0](torch.tensor(1)), second.step()),
+            optimizer=first,
+            more=[second],
+        )
 
 
 def one_behind(model: nn.Module, kept: list[Any], ids: torch.Tensor, _: Any) -> torch.Tensor:
@@ -273,20 +321,20 @@ LOOPS: dict[str, Callable[[Any], Any]] = {
     "not part of the model, or is a copy": lambda model: partial(
         lambda teacher, ids, _: (model(ids) - teacher(ids).detach()).sum(), copy.deepcopy(model)
     ),
-    "cannot save or load an embedding": lambda model: lambda ids, _: model.state_dict(),
-    r"instead of loss\.backward": lambda model: lambda ids, _: model(ids).sum().backward(),
-    "returned in an earlier iteration": lambda model: partial(one_behind, model, []),
+    r"instead of loss\.backward": lambda model: (
+        lambda ids, _: model(ids).sum().backward() or model(ids).sum()
+    ),
+    "returned before this microbatch": lambda model: partial(one_behind, model, []),
     "int64 or int32 ids, not torch.float32": lambda model: lambda ids, _: model(ids.float()),
 }
 
 
 @pytest.mark.parametrize("message", LOOPS)
-def test_wrong_loops_are_refused(message: str, local: LocalRun) -> None:
+def test_wrong_loops_are_refused(message: str) -> None:
     model = counter()
     with pytest.raises(UserError, match=message):
         steps(model, [1], [2], body=LOOPS[message](model))
-    assert as_dict(model) == {}
-    assert not model(torch.tensor([1])).any()
+    assert 2 not in as_dict(model)
 
 
 def test_wrong_setups_are_refused() -> None:
@@ -315,7 +363,6 @@ def test_wrong_setups_are_refused() -> None:
     refused("would get none", steps, model, [1], optimizer=optim.SGD(model[1].parameters()))
     groups = [{"params": model[0].parameters(), "lr": 1.0}, {"params": model[1].parameters()}]
     refused("would not apply to its rows", steps, model, [1], optimizer=optim.SGD(groups, 0.1))
-    refused("do not apply to rows", steps, counter(), [1], clip_norm=1.0)
     clashing = nn.ModuleDict({"a": counter(), "rows": nn.ParameterDict({"weights": torch.ones(1)})})
     refused(r"reserve the name rows\.weights", steps, clashing, [1])
     model[0].anchor.register_hook(lambda gradient: gradient)
@@ -381,27 +428,45 @@ async def test_own_loop_over_a_library_table(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("no_orphans")
-def test_a_run_is_bit_identical_under_faults(tmp_path: Path) -> None:
-    script = Path(torch_rows.__file__)
-    calm = train(tmp_path, "--peers", "1", "--output", "calm", str(script), "calm.pt")
-    disturbed = train_with_faults(tmp_path, script, "disturbed.pt")
-    assert calm["steps"] == disturbed["steps"] == 50
-    files = [(tmp_path / name / "model.safetensors").read_bytes() for name in ("calm", "disturbed")]
-    assert files[0] == files[1]
-    expected = torch_rows.bounded().model
-    load_model(expected, tmp_path / "calm/model.safetensors")
-    assert 10 < len(expected.pair.rows()[0]) < WORDS / 2
-    for name in ("calm.pt", "disturbed.pt"):
-        torch.testing.assert_close(
-            torch.load(tmp_path / name), expected.state_dict(), rtol=0, atol=0
-        )
+def test_a_run_is_bit_identical_under_faults(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The main worker dies before an optimizer's step, then a shard dies, and the run is resumed."""
+    monkeypatch.setenv("RESULT", str(tmp_path / "calm.pt"))
+    calm, losses = torch_rows.train()
+    expected = calm.state_dict()
+    assert 10 < len(calm.pair.rows()[0]) < WORDS / 2
 
-
-@pytest.mark.timeout(900)
-@pytest.mark.usefixtures("no_orphans")
-def test_the_example_runs_with_plain_python(tmp_path: Path) -> None:
-    example = str(ROOT / "examples")
-    done = run("pytorch_recommender", cwd=tmp_path, seconds=PATIENCE, PYTHONPATH=example)
+    gate, script = Gate(tmp_path / "gate", 8), torch_rows.__file__
+    command, env = ("paramserver", "run", "--cpus", "1"), {"RESULT": str(tmp_path / "run.pt")}
+    options = ("--workers", "3", "--shards", "2", "--output", "out")
+    with Running(*command, *options, script, cwd=tmp_path, **env, **gate.env) as running:
+        running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
+        os.kill(running.children()["shard-0"], signal.SIGKILL)
+        gate.move(100)
+        running.finish(PATIENCE)
+    assert "resume me" in running.stderr
+    assert (tmp_path / "killed").exists()
+    done = run(
+        *command, "--peers", "1", "--resume", "out", script, cwd=tmp_path, seconds=PATIENCE, **env
+    )
     assert done.returncode == 0, done.stderr
-    (accuracy,) = re.findall(r"600 users, accuracy ([\d.]+)", done.stdout)
+    assert "at step 20" in done.stderr
+    done = run("paramserver", "runs", "export", "./out", cwd=tmp_path, seconds=PATIENCE)
+    assert done.returncode == 0, done.stderr
+
+    saved, reported = torch.load(tmp_path / "run.pt")
+    assert reported == losses
+    torch.testing.assert_close(saved, expected, rtol=0, atol=0)
+    for name in ("model", "step-30"):
+        load_model(loaded := torch_rows.bounded(), tmp_path / f"out/{name}.safetensors")
+        torch.testing.assert_close(loaded.state_dict(), expected, rtol=0, atol=0)
+
+
+def test_the_example_runs_with_plain_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    runpy.run_path(str(ROOT / "examples/pytorch_recommender.py"))
+    (accuracy,) = re.findall(r"600 users, accuracy ([\d.]+)", capsys.readouterr().out)
     assert float(accuracy) > 0.85

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-import sys
+import os
+import signal
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -12,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
 from paramserver import SparseOptimizer
-from tests.integration.frameworks.torch_models import Problem, build, train_elastic
+from tests.harness.gate import gate
 
 WORDS = 400
 IDS = torch.randint(-(1 << 63), (1 << 63) - 1, (WORDS,), generator=torch.Generator().manual_seed(1))
@@ -53,20 +55,49 @@ def words() -> DataLoader:
     return DataLoader(TensorDataset(x, x[:, 1] % 4), batch_size=32, shuffle=True)
 
 
-def on_rows(optimizer: SparseOptimizer, **settings: Any) -> Problem:
+def on_rows(optimizer: SparseOptimizer, **settings: Any) -> Clicks:
     def create(kind: str, *arguments: Any, **options: Any) -> nn.Module:
         module = getattr(paramserver.torch, kind)
         return module(*arguments, optimizer=optimizer, init_scale=0.5, **options, **settings)
 
-    loader, model = words(), Clicks(create, IDS)
-    return Problem(model, torch.optim.Adam(model.parameters(), 0.01), loader)
+    return Clicks(create, IDS)
 
 
-def bounded() -> Problem:
+def bounded() -> Clicks:
     return on_rows(SparseOptimizer(name="adam", learning_rate=0.02), admit_after=2, expire_after=6)
 
 
+def train(before_step: Callable[[Any], None] = lambda run: None) -> tuple[Clicks, list[float]]:
+    """Train for 30 steps, with a checkpoint after 20. Return the model and its validation losses."""
+    torch.manual_seed(0)
+    loader, model = words(), bounded()
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    run = paramserver.torch.prepare(model, optimizer, microbatches=4)
+    run.state.losses = []
+    for epochs in (2, 1):
+        for _ in run.epochs(epochs):
+            for batch in run.steps(loader):
+                optimizer.zero_grad()
+                for x, y in batch:
+                    run.backward(nn.functional.cross_entropy(model(x), y))
+                before_step(run)
+                optimizer.step()
+            with torch.no_grad():
+                x, y = loader.dataset[:40]
+                run.state.losses.append(nn.functional.cross_entropy(model(x), y).item())
+    if run.is_main:
+        torch.save([model.state_dict(), run.state.losses], os.environ["RESULT"])
+    return model, run.state.losses
+
+
+def _disturb(run: Any) -> None:
+    gate(run.step)
+    if run.step == 4 and run.is_main and not Path("killed").exists():
+        Path("killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    if run.step == 24 and "GATE" in os.environ:
+        raise RuntimeError("resume me")
+
+
 if __name__ == "__main__":
-    trained = build(bounded)
-    train_elastic(trained)
-    torch.save(trained.model.state_dict(), sys.argv[1])
+    train(_disturb)
