@@ -140,7 +140,7 @@ class RunRows:
             cls._is_hidden = earlier
 
     def read(self, ids: Ids, module: torch.nn.Module) -> Lookup:
-        """Pull the current rows of ``ids``. Outside a microbatch, an id without a row reads as zeros."""
+        """Pull the rows of ``ids``. Outside a microbatch, an id without a row reads as zeros."""
         return self._read(ids)
 
     def tensors(self) -> dict[str, torch.Tensor]:

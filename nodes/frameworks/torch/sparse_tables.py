@@ -1,12 +1,12 @@
 """Connects a script's embedding modules to the sparse tables of its run.
 
 A microbatch's row gradients travel with its metrics, so every worker gets all of them, and adds them in
-the same order. They then wait in place of ``.grad`` of the module's ``anchor``: ``zero_grad()`` discards
-them, and the step of the anchor's optimizer releases them. The rows therefore skip the steps that the
-other parameters skip.
+the same order. They then wait in place of ``.grad`` of the module's ``anchor``: ``zero_grad()``
+discards them, and the step of the anchor's optimizer releases them. The rows therefore skip the steps
+that the other parameters skip.
 
-The table takes exactly one step for each step of the script, even without any gradient, so a saved state
-and the rows belong together if their steps are equal. That step is pushed when it is first needed:
+The table takes exactly one step for each step of the script, even without any gradient, so a saved
+state and the rows belong together if their steps are equal. That step is pushed when it is first needed:
 before a read, before the next loop over microbatches, or before the state is saved.
 """
 
@@ -39,7 +39,7 @@ from paramserver.shard import LocalRows
 
 
 class _Pending(NamedTuple):
-    """A module's gradient from ``step``, and the version of the anchor's ``.grad`` that stands for it."""
+    """A module's gradient from ``step``, and the version of its anchor's ``.grad`` at that time."""
 
     block: RowBlock
     step: int

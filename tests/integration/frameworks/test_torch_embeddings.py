@@ -439,7 +439,7 @@ def test_a_run_is_bit_identical_under_faults(
 
     gate, script = Gate(tmp_path / "gate", 8), torch_rows.__file__
     command, env = ("paramserver", "run", "--cpus", "1"), {"RESULT": str(tmp_path / "run.pt")}
-    options = ("--workers", "3", "--shards", "2", "--output", "out")
+    options = ("--json", "--workers", "3", "--shards", "2", "--output", "out")
     with Running(*command, *options, script, cwd=tmp_path, **env, **gate.env) as running:
         running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
         os.kill(running.children()["shard-0"], signal.SIGKILL)
