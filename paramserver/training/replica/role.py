@@ -147,7 +147,7 @@ async def _start(session: Session, store: StateStore) -> ScriptReplica:
 
     session.spawn(fetch())
     await session.until(lambda: start)
-    return ScriptReplica(session, store, plan, start[0])
+    replica = ScriptReplica(session, store, plan, start[0])
     if replica.start is None and session.spec.table.rows:
         await replica.rows.initialize()
     return replica

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class ReplicaRows:
-    """Pulls and pushes rows for one replica. Its coroutines raise like those of `Replica`.
+    """Pulls and pushes rows for one replica. Its coroutines raise like those of `ScriptReplica`.
 
     The argument ``table`` is a position in `TableSpec.sparse_tables`.
     """
