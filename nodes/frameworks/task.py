@@ -77,7 +77,7 @@ class ScriptTask:
                 f"the script asks for {script.microbatches} microbatches, but the run has {fixed}"
             )
         table = {
-            "size": 0 if script.rows else SLICES * MIN_SLICE_BYTES // 4,
+            "size": script.row_slices if script.rows else SLICES * MIN_SLICE_BYTES // 4,
             "min_slice_bytes": MIN_SLICE_BYTES,
             "consistency": "bsp",
             "microbatches": fixed or microbatches or workers,

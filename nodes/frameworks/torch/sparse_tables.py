@@ -6,7 +6,7 @@ discards them, and the step of the anchor's optimizer releases them. The rows th
 that the other parameters skip.
 
 The table takes exactly one step for each step of the script, even without any gradient, so a saved
-state and the rows belong together if their steps are equal. That step is pushed when it is first needed:
+state and the rows belong together if their steps are equal. It is pushed when it is first needed:
 before a read, before the next loop over microbatches, or before the state is saved.
 """
 

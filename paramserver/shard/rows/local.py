@@ -25,12 +25,14 @@ class LocalRows:
 
     def push_rows(self, step: int, rows: Rows) -> None:
         """Apply a step's gradient."""
+        update = RowUpdate([RowGradients(self._partition, rows, 1.0)], 1)
         try:
-            update = RowUpdate([RowGradients(self._partition, rows, 1.0)], 1)
+            update.compute()
         except NotFinite as error:
             raise NonFinite(f"step {step}: {error}: lower the learning rate") from None
         update.reserve()
         update.apply()
+        self._partition.flush()
         self._partition.trim(0, 0)
 
     def all_rows(self, step: int, table: int) -> RowBlock:

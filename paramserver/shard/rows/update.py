@@ -98,6 +98,7 @@ def list_keys(
 
     Returns those that have a row, in ascending order, and the next key if there is one.
     """
+    partition.flush()
     keys, following = partition.stores[table].keys(), None
     keys = keys[keys >= np.uint64(start)]
     if len(keys) > limit:

@@ -12,7 +12,9 @@ def test_pages_have_each_row_of_their_version_once() -> None:
     partition, updates = RowPartition(spec, RowMemory()), [np.arange(50), np.arange(40, 70)]
     for ids in updates:
         rows = (coalesce(ids, np.ones((len(ids), 2), np.float32)),)
-        RowUpdate([RowGradients(partition, rows, 1.0)], 1).apply()
+        update = RowUpdate([RowGradients(partition, rows, 1.0)], 1)
+        update.compute()
+        update.apply()
     for n, ids in enumerate(updates, 1):
         listed: list[int] = []
         start: int | None = 0
