@@ -1,51 +1,97 @@
-"""PyTorch scripts under `paramserver run`: equal to plain PyTorch, and unaffected by failures."""
+"""PyTorch scripts under `paramserver run`: the same bits as in one process, also under faults.
+
+`test_torch_loops` compares the results of one process with those of plain PyTorch.
+"""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
+import paramserver.torch
 from tests.harness.process import ROOT, run
-from tests.harness.scripts import PATIENCE, train, train_with_faults
+from tests.harness.scripts import PATIENCE, THREADS, new_script, train, train_with_faults
+from tests.integration.frameworks import torch_patterns
+from tests.integration.frameworks.torch_patterns import PATTERNS, SET_UP, execute
 
-pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.filterwarnings("ignore:.*is multi-threaded, use of fork"),
+]
 
-SCRIPT = Path(__file__).with_name("torch_models.py")
+SCRIPT = Path(torch_patterns.__file__)
+REPRODUCIBLE = [*PATTERNS, "noisy_resampling"]
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param("mlp", marks=pytest.mark.long), "cnn", "transformer"]
-)
-def test_a_run_matches_pytorch_and_is_bit_identical_under_faults(name: str, tmp_path: Path) -> None:
-    torch = pytest.importorskip("torch")
-    from safetensors.torch import load_file
+@pytest.fixture(autouse=True)
+def one_thread() -> Iterator[None]:
+    """Compute with as many threads as each worker has, since rounding depends on their number."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
 
-    from tests.integration.frameworks import torch_models as models
 
-    calm = train(tmp_path, "--peers", "1", "--output", "calm", str(SCRIPT), name)
-    reference = models.build(models.MODELS[name])
-    models.train_plain(reference)
-    final = torch.load(tmp_path / "final.pt")
-    difference = models.largest_difference(final, reference.model)
-    print(f"{name}: the largest difference from PyTorch is {difference:.2g}")
-    assert difference < 1e-4
+@pytest.fixture(scope="module")
+def three_workers(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of one run that has had all patterns as its phases."""
+    directory = tmp_path_factory.mktemp("patterns")
+    train(directory, "--workers", "3", "--shards", "1", str(SCRIPT), *SET_UP, *REPRODUCIBLE)
+    return directory
 
-    loaded = models.build(models.MODELS[name]).model
-    keys = loaded.load_state_dict(load_file(tmp_path / "calm/model.safetensors"), strict=False)
-    assert (keys.missing_keys, keys.unexpected_keys) == (["mask"] * (name == "transformer"), [])
-    assert models.largest_difference(final, loaded) == 0
 
-    (tmp_path / "final.pt").unlink()
-    disturbed = train_with_faults(tmp_path, SCRIPT, name)
-    assert (calm["steps"], calm["examples"]) == (50, 1550)
-    assert (disturbed["steps"], disturbed["examples"]) == (50, 1550)
-    files = [(tmp_path / run / "model.safetensors").read_bytes() for run in ("calm", "disturbed")]
-    assert files[0] == files[1]
-    assert models.largest_difference(torch.load(tmp_path / "final.pt"), loaded) == 0
+def results(directory: Path, name: str) -> list[Any]:
+    """Return a pattern's result in each worker that has finished it."""
+    return [torch.load(path) for path in directory.glob(f"{name}-*.pt")]
+
+
+def alone(name: str) -> Any:
+    with new_script():
+        return execute(name, paramserver.torch.prepare)
+
+
+@pytest.mark.parametrize("name", REPRODUCIBLE)
+def test_every_worker_has_the_bits_of_one_process(name: str, three_workers: Path) -> None:
+    torch.testing.assert_close(results(three_workers, name), [alone(name)] * 3, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", SET_UP)
+def test_workers_that_seed_nothing_are_set_up_alike(name: str, three_workers: Path) -> None:
+    first, *others = results(three_workers, name)
+    torch.testing.assert_close(others, [first] * 2, rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("no_orphans")
+def test_kills_a_join_in_mid_epoch_and_a_resume_change_no_bit(tmp_path: Path) -> None:
+    result = train_with_faults(tmp_path, SCRIPT, "noisy_resampling")
+    assert (result["steps"], result["examples"]) == (50, 800)
+    expected = alone("noisy_resampling")
+    torch.testing.assert_close(results(tmp_path, "noisy_resampling"), [expected], rtol=0, atol=0)
+    exported = load_file(tmp_path / "disturbed/model.safetensors")
+    torch.testing.assert_close(exported, expected[0], rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("no_orphans")
+def test_a_faulty_worker_is_quarantined_and_drifting_ones_are_named(tmp_path: Path) -> None:
+    options = (*THREADS, "--workers", "3", "--shards", "1", "--output", "out")
+    command = ("run", *options, str(SCRIPT), "faulty_hardware", "drift")
+    done = run("paramserver", *command, cwd=tmp_path, seconds=PATIENCE)
+    assert done.returncode == 2, done.stderr
+    assert "quarantined" in done.stderr
+    assert re.search(r"worker-\d and worker-\d differ in ParameterDict\.w ", done.stderr), (
+        done.stderr
+    )
+    faulty, *others = dict.fromkeys((tmp_path / "faulty").read_text().split())
+    assert not (tmp_path / f"faulty_hardware-{faulty}.pt").exists()
+    found = [torch.load(tmp_path / f"faulty_hardware-{pid}.pt") for pid in others[:2]]
+    torch.testing.assert_close(found, [alone("faulty_hardware")] * 2, rtol=0, atol=0)
 
 
 def test_the_documented_example(tmp_path: Path) -> None:
-    pytest.importorskip("torch")
     example = ROOT / "examples/pytorch_digits.py"
     for document in ("README.md", "docs/how-to/pytorch.md"):
         (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -13,11 +14,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
-from nodes.frameworks.description import DataInfo
-from nodes.frameworks.torch.loading import seed_globally
-from nodes.frameworks.worker.sampling import Sampler
-from paramserver.base.spans import Span
-from paramserver.training.task import MicrobatchInfo
 from tests.harness.gate import gate
 
 SEED, PADDING = 3, -100
@@ -36,8 +32,6 @@ class Problem:
     loader: DataLoader
     scheduler: Any = None
     clip_norm: float | None = None
-    clip_value: float | None = None
-    per_epoch: bool = False
     loss: Callable[[nn.Module, Any], tuple[torch.Tensor, int]] = classification_loss
     epochs: int = 5
     microbatches: int = 4
@@ -59,7 +53,7 @@ def cnn() -> Problem:
     model = nn.Sequential(
         *(nn.Conv2d(2, 6, 3, padding=1), nn.BatchNorm2d(6), nn.GELU(), nn.AvgPool2d(2)),
         *(nn.Conv2d(6, 8, 3), nn.BatchNorm2d(8, momentum=0.3), nn.GELU()),
-        *(nn.Flatten(), nn.Dropout(0.3), nn.Linear(32, 4)),
+        *(nn.Flatten(), nn.Linear(32, 4)),
     )
     optimizer = torch.optim.SGD(model.parameters(), 0.05, 0.9, weight_decay=1e-3, nesterov=True)
     return Problem(model, optimizer, labeled(2, 8, 8, num_workers=1))
@@ -71,7 +65,7 @@ class Transformer(nn.Module):
         self.embedding = nn.Embedding(words, width)
         self.positions = nn.Parameter(0.1 * torch.randn(length, width))
         self.block = nn.TransformerEncoderLayer(
-            width, 2, 32, 0.1, "gelu", batch_first=True, bias=False
+            width, 2, 32, 0.0, "gelu", batch_first=True, bias=False
         )
         self.head = nn.Linear(width, words)
         self.head.weight = self.embedding.weight
@@ -104,67 +98,98 @@ def build(create: Callable[[], Problem]) -> Problem:
     return create()
 
 
-def train_elastic(problem: Problem, **options: Any) -> None:
-    """Train as one worker of a run."""
-    model, optimizer, scheduler = problem.model, problem.optimizer, problem.scheduler
-    run = paramserver.torch.prepare(
-        model,
-        optimizer,
-        problem.loader,
-        scheduler,
-        scheduler_interval="epoch" if problem.per_epoch else "step",
-        clip_norm=problem.clip_norm,
-        clip_value=problem.clip_value,
-        microbatches=problem.microbatches,
-        **options,
+class PlainBatch:
+    """A whole batch, or its consecutive parts, in place of a run's batch."""
+
+    def __init__(self, run: PlainRun, batch: Any) -> None:
+        self._run, self._batch = run, batch
+        self.size = len(batch if isinstance(batch, torch.Tensor) else batch[0])
+
+    def __iter__(self) -> Iterator[Any]:
+        run, batch, self.metrics = self._run, self._batch, dict[str, float]()
+        parts = min(run.parts, max(self.size // 2, 1))
+        for index in range(parts):
+            rows = slice(self.size * index // parts, self.size * (index + 1) // parts)
+            run.share, run.metrics = (rows.stop - rows.start) / self.size, self.metrics
+            yield batch[rows] if isinstance(batch, torch.Tensor) else [one[rows] for one in batch]
+        self.loss = torch.tensor(self.metrics["loss"], dtype=torch.float64)
+
+
+class PlainRun:
+    """The oracle, which has the interface of a run but only does what a plain script would do.
+
+    It computes each batch as a whole. Only for a model with BatchNorm, whose result depends on the
+    parts, does it accumulate the gradients of the microbatches.
+    """
+
+    is_main = True
+
+    def __init__(self, *objects: Any, microbatches: int = 1, **_: Any) -> None:
+        self._models = [one for one in objects if isinstance(one, nn.Module)]
+        layers = [layer for model in self._models for layer in model.modules()]
+        has_statistics = any(isinstance(layer, nn.modules.batchnorm._NormBase) for layer in layers)
+        self.parts = microbatches if has_statistics else 1
+        self.state, self.step, self.share, self.metrics = SimpleNamespace(), 0, 1.0, {}
+
+    def epochs(self, epochs: int | range) -> range:
+        return range(epochs) if isinstance(epochs, int) else epochs
+
+    def steps(self, data: Any) -> Iterator[Any]:
+        for batch in range(data) if isinstance(data, int) else data:
+            try:
+                yield batch if isinstance(data, int) else self.split(batch)
+            finally:
+                self.step += 1
+
+    def split(self, batch: Any) -> PlainBatch:
+        return PlainBatch(self, batch)
+
+    def backward(
+        self, loss: torch.Tensor, *, weight: Any = None, reduction: str = "mean", **options: Any
+    ) -> None:
+        (loss * self.share).backward(**options)
+        self.log(loss=loss.detach())
+
+    def log(self, **metrics: Any) -> None:
+        for name, value in metrics.items():
+            self.metrics[name] = self.metrics.get(name, 0.0) + self.share * float(value)
+
+    def evaluate(self, data: Any, function: Callable[[Any], Any]) -> list[Any]:
+        for model in self._models:
+            model.eval()
+        with torch.no_grad():
+            outputs = [function(batch) for batch in data]
+        for model in self._models:
+            model.train()
+        return outputs
+
+
+def train_elastic(problem: Problem, prepare: Any = None, **options: Any) -> list[float]:
+    """Train as one worker of a run, and return each step's loss."""
+    model, optimizer, losses = problem.model, problem.optimizer, []
+    schedulers = [problem.scheduler] if problem.scheduler else []
+    run = (prepare or paramserver.torch.prepare)(
+        model, optimizer, *schedulers, microbatches=problem.microbatches, **options
     )
-    for batch in run.batches(problem.epochs):
-        gate(run.step)
-        optimizer.zero_grad()
-        loss, terms = problem.loss(model, batch)
-        run.backward(loss, weight=terms)
-        optimizer.step()
-        if scheduler is not None and not problem.per_epoch:
-            scheduler.step()
-
-
-def train_plain(problem: Problem) -> list[float]:
-    """Train with gradient accumulation over a run's microbatches; return each epoch's mean loss."""
-    model, optimizer, loader = problem.model, problem.optimizer, problem.loader
-    size, length = loader.batch_size, len(loader.dataset)
-    sampler = Sampler(DataInfo(length=length, batch_size=size, shuffle=True), SEED)
-    step, losses = 0, []
-    for epoch in range(problem.epochs):
-        epoch_loss = epoch_terms = 0.0
-        for start in range(0, len(loader) * size, size):
+    for _ in run.epochs(problem.epochs):
+        for batch in run.steps(problem.loader):
+            gate(run.step)
             optimizer.zero_grad()
-            results = []
-            spans = Span(start, min(start + size, length)).split(problem.microbatches)
-            for index, span in enumerate(spans):
-                if span:
-                    own = sampler.microbatch(
-                        epoch, span.start, span.stop, MicrobatchInfo(step, index)
-                    )
-                    seed_globally(own.seed)
-                    batch = loader.collate_fn([loader.dataset[i] for i in sampler.indices(own)])
-                    seed_globally(own.compute_seed)
-                    results.append(problem.loss(model, batch))
-            total = sum(terms for _, terms in results)
-            mean = sum(loss * terms for loss, terms in results if terms) / total
-            mean.backward()
-            if problem.clip_value is not None:
-                nn.utils.clip_grad_value_(model.parameters(), problem.clip_value)
+            for microbatch in batch:
+                loss, terms = problem.loss(model, microbatch)
+                run.backward(loss, weight=terms)
             if problem.clip_norm is not None:
                 nn.utils.clip_grad_norm_(model.parameters(), problem.clip_norm)
             optimizer.step()
-            if problem.scheduler is not None and not problem.per_epoch:
-                problem.scheduler.step()
-            step, epoch_terms = step + 1, epoch_terms + total
-            epoch_loss += mean.item() * total
-        if problem.per_epoch:
-            problem.scheduler.step()
-        losses.append(epoch_loss / epoch_terms)
+            for scheduler in schedulers:
+                scheduler.step()
+            losses.append(batch.loss.item())
     return losses
+
+
+def train_plain(problem: Problem) -> list[float]:
+    """Train with plain PyTorch, and return each step's loss."""
+    return train_elastic(problem, PlainRun)
 
 
 def largest_difference(found: dict[str, torch.Tensor], model: nn.Module) -> float:
