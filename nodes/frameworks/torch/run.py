@@ -25,6 +25,7 @@ from paramserver.errors import ParamserverError, UserError
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
 _SCALAR_STEPS = ("MulBackward", "DivBackward", "NegBackward", "ToCopyBackward", "CloneBackward")
+_REDUCTIONS = ("MeanBackward0", "SumBackward0")
 _MEAN = 1
 """The value of PyTorch's enumeration ``Reduction`` for "mean"."""
 
@@ -177,7 +178,7 @@ class TorchRun(Run):
         microbatch = self._current_microbatch("run.backward()")
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise UserError("run.backward() needs the loss as a tensor with one element")
-        node = _reduction_of(loss)
+        node = _reduction_of(loss.grad_fn)
         is_mean = getattr(node, "_saved_reduction", None) == _MEAN
         if is_mean and weight is None and reduction == "mean":
             weight = getattr(node, "_saved_total_weight", None)
@@ -263,14 +264,22 @@ def _before_step(optimizer: Any, *_: object) -> None:
 register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
 
 
-def _reduction_of(loss: Any) -> Any:
+def _reduction_of(node: Any) -> Any:
     """Return the autograd node that has reduced a loss to a scalar, ignoring constant factors."""
-    node = loss.grad_fn
-    while type(node).__name__.startswith(_SCALAR_STEPS):
-        inputs = [one for one, _ in node.next_functions if one is not None]
-        if len(inputs) != 1:
-            break
-        node = inputs[0]
+    name = type(node).__name__
+    inputs = [one for one, _ in getattr(node, "next_functions", ()) if one is not None]
+    is_of_scalar = name in _REDUCTIONS and not node._saved_self_sym_sizes
+    if len(inputs) == 1 and (is_of_scalar or name.startswith(_SCALAR_STEPS)):
+        return _reduction_of(inputs[0])
+    if len(inputs) == 2 and name == "AddBackward0":
+        # Label smoothing adds a masked sum to the plain loss, and divides both by the same number.
+        plain, smoothing = map(_reduction_of, inputs)
+        if (
+            type(plain).__name__.startswith("NllLoss")
+            and type(smoothing).__name__ == "SumBackward0"
+        ):
+            is_masked = type(smoothing.next_functions[0][0]).__name__ == "MaskedFillBackward0"
+            return plain if is_masked else node
     return node
 
 

@@ -121,7 +121,9 @@ class _Torch(Framework):
         if isinstance(value, torch.optim.Optimizer):
             # It may train tensors that belong to no module, such as a temperature.
             parameters = _parameters(value)
-            own = {"parameters": parameters, LOCAL: _gradients(parameters)}
+            # A scheduler warns if it finds that the optimizer has never stepped.
+            local = {**_gradients(parameters), "stepped": getattr(value, "_opt_called", False)}
+            own = {"parameters": parameters, LOCAL: local}
             return "optimizer", {**value.state_dict(), **own}
         if isinstance(value, torch.Generator):
             return "torch.Generator", (value.device.type, value.get_state())
@@ -227,6 +229,7 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     state, parameters = dict(tree), _parameters(optimizer)
     local, saved = state.pop(LOCAL), state.pop("parameters")
     optimizer.load_state_dict(state)
+    optimizer._opt_called = local["stepped"]
     for index, parameter in parameters.items():
         if saved[index].shape != parameter.shape:
             raise ValueError(f"parameter {index} has the shape {list(saved[index].shape)} there")

@@ -412,9 +412,17 @@ def microbatches_without_targets(prepare: Any) -> Any:
 
 
 @pattern
-def class_weights(prepare: Any) -> Any:
+def class_weights_and_label_smoothing(prepare: Any) -> Any:
     criterion = nn.CrossEntropyLoss(torch.tensor([0.1, 1, 3, 9]), label_smoothing=0.1)
     return train(prepare, mlp(), loader(), loss=lambda model, xy: criterion(model(xy[0]), xy[1]))
+
+
+@pattern
+def mean_of_a_scalar_loss(prepare: Any) -> Any:
+    """Scripts that were written for DataParallel do this."""
+    labels = torch.randint(4, (32,)).masked_fill(torch.rand(32) < 0.4, -100)
+    data = DataLoader(TensorDataset(torch.randn(32, 6), labels), 16)
+    return train(prepare, mlp(), data, loss=lambda model, batch: classify(model, batch).mean())
 
 
 @pattern
