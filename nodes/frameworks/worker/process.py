@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import importlib.util
+import io
+import linecache
 import logging
 import os
 import signal
@@ -69,7 +72,11 @@ def run_script(
     main.__file__ = path = os.path.abspath(script)
     set_up(group)
     try:
-        exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
+        source = Path(path).read_bytes()
+        # The user may edit the file during the run. An entry without a time is never read again.
+        lines = io.StringIO(importlib.util.decode_source(source)).readlines()
+        linecache.cache[path] = len(source), None, lines, path
+        exec(compile(source, path, "exec", dont_inherit=True), vars(main))
     except BaseException as error:
         return process.conclude(error)
     return process.conclude(None)
