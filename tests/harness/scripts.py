@@ -54,9 +54,9 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
             return len(re.findall(r'"kind": ?"(?:joined|recovered)"', events))
 
         advance(4, 3)
-        os.kill(running.children()["shard-0"], signal.SIGKILL)
-        advance(8, 3)
         os.kill(running.children()["worker-0"], signal.SIGKILL)
+        advance(8, 2)
+        os.kill(running.children()["shard-0"], signal.SIGKILL)
         advance(12, 2)
         # The launcher replaces the worker, which is admitted at one of the next boundaries.
         running.wait_until(lambda: registrations() > 3, PATIENCE)
