@@ -46,6 +46,7 @@ class ClusterGroup:
         lock_file: The file with which the run's workers on this machine take turns in `host_first`.
         in_host_first: True within such a block.
         joined: True once the script has called `join`.
+        is_exiting: True once the script has ended, or was made to exit.
     """
 
     def __init__(self, worker: WorkerPeer) -> None:
@@ -53,7 +54,7 @@ class ClusterGroup:
         self.settings, self.seed = worker.settings, worker.settings.seed
         self.lock_file, self.in_host_first, self.joined = worker.files.lock, False, False
         self._calls: deque[Callable[[], object]] = deque()
-        self._is_awake = False
+        self._is_awake = self.is_exiting = False
         self._error: BaseException | None = None  # of a call for which nobody has waited
         self._tasks: set[asyncio.Task[None]] = set()
         self._save: SaveState | None = None
@@ -217,9 +218,11 @@ class ClusterGroup:
                     return result.result()
                 worker.on_replica_end(error)
                 break
-        raise self._exit()
+        raise self.exit()
 
-    def _exit(self) -> SystemExit:
+    def exit(self) -> SystemExit:
+        """Return the exception that ends the script of a dismissed worker."""
+        self.is_exiting = True
         # A script that has not joined must not unwind: a `finally` block might save its initial model.
         if (end := self._worker.dismissal) is None or self.step == SETUP:
             threading.Event().wait()  # the peer's thread restarts the process, or terminates it

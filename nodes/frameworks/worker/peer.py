@@ -143,7 +143,8 @@ class WorkerPeer:
 
     async def join(self, description: Description) -> ScriptReplica:
         """Describe the script to the driver, and join the other workers once it has accepted that."""
-        self._description, self._role.device = description, description.device
+        self._description = description
+        self._role.device, self._role.kind = description.device, description.kind
         self._wake.set()
         await self._accepted.wait()
         replica = self._replica = await self._role.join(

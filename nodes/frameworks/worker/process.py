@@ -110,7 +110,13 @@ class _Process:
                     signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        """Leave the run at the next boundary on the first signal, and exit at once on the second."""
+        """Leave the run at the next boundary on the first signal, and exit at once on the second.
+
+        A script that is busy elsewhere although its run is over has no boundary left to wait for.
+        """
+        end = self._worker.dismissal
+        if end is not None and not self._group.is_exiting and end.exit_code:
+            raise self._group.exit()
         if self._requests.is_new(number):
             if self._signal is not None:
                 exit_by_signal(self._signal)
@@ -145,6 +151,7 @@ class _Process:
         worker = self._worker
         if os.getpid() != self._pid:
             raise error or SystemExit(0)
+        self._group.is_exiting = True
         returned = error is None or (isinstance(error, SystemExit) and not error.code)
         if returned and self._group.joined and worker.dismissal is None:
             try:

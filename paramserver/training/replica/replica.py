@@ -22,6 +22,9 @@ from paramserver.training.replica.session import Session, reportable
 
 log = logging.getLogger(__name__)
 
+STOP_PATIENCE = 1.0
+"""Seconds outside any collective after which a stop does not wait for a script whose steps are saved."""
+
 
 class _Purpose(NamedTuple):
     """Why a state is saved: for a plan's joiners, as a checkpoint, or before this worker ends."""
@@ -65,6 +68,9 @@ class ScriptReplica:
         session.observe()
         self._was_main = session.is_main  # at the last boundary
         session.changes.subscribe(self._follow)
+        self._checkpoint_step: int | None = None  # of the last checkpoint, once it is published
+        self._is_stopping = False
+        session.spawn(self._stop_between_boundaries())
 
     @property
     def is_main(self) -> bool:
@@ -90,7 +96,7 @@ class ScriptReplica:
             True if the caller must now write the state to a new file, and pass that to `saved`.
         """
         session = self._session
-        await session.until(lambda: True)
+        await session.until(lambda: not self._is_stopping)
         session.observe()
         self._was_main = session.is_main
         if self._leaving and not session.is_main:
@@ -122,9 +128,27 @@ class ScriptReplica:
         return plan if joins else None
 
     async def _ask_to_save(self, purpose: _Purpose) -> bool:
-        await self._session.until(lambda: self._publishing is None)
-        self._purpose = purpose
+        await self._session.until(lambda: self._publishing is None and not self._is_stopping)
+        self._purpose, self._checkpoint_step = purpose, None
         return True
+
+    async def _stop_between_boundaries(self) -> None:
+        """Obey a stop without waiting for a boundary, if the last checkpoint has all steps.
+
+        The code after the last loop may take hours, as may a validation, and has no boundary.
+        """
+        session = self._session
+        await session.until(
+            lambda: (
+                session.state.stop
+                and session.is_main
+                and self._checkpoint_step == session.step
+                and self._publishing is None
+                and session.seconds_in_script > STOP_PATIENCE
+            )
+        )
+        self._is_stopping = True
+        await self._say_goodbye("stopped")
 
     async def end(self) -> None:
         """Wait until all workers have reached the script's end, and this one must save its state.
@@ -176,6 +200,8 @@ class ScriptReplica:
             session.report_soon(unpublished=purpose.admitting is not None)
         else:
             session.report_soon(published=purpose.admitting)
+            if purpose.checkpoint and purpose.outcome is None:
+                self._checkpoint_step = state.step
         await session.flush()
         self._publishing = None
         session.changes.notify()

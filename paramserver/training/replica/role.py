@@ -28,13 +28,14 @@ class ScriptRole:
 
     Attributes:
         device: The display name of the script's device. Set it before `join`.
+        kind: Identifies the devices that compute bit-identical results. Set it before `join` too.
     """
 
     name = "worker"
 
     def __init__(self, run: str) -> None:
         self.scope = WorkerScope(SCRIPT_TASK, run)
-        self.device = ""
+        self.device = self.kind = ""
         self._peer: PeerContext | None = None
         self._session: Session | None = None
         self._replica: ScriptReplica | None = None
@@ -91,7 +92,7 @@ class ScriptRole:
         self._changes.notify()
         while True:
             spec = await self._next_attempt(peer)
-            session = self._session = Session(peer, spec, me, self.device)
+            session = self._session = Session(peer, spec, me, self.device, self.kind)
             try:
                 self._replica = await _start(session, store(spec))
                 return self._replica

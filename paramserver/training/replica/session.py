@@ -65,7 +65,9 @@ class Session:
         news: Fields of `ReplicaProgress` that only the next report carries.
     """
 
-    def __init__(self, peer: PeerContext, spec: RunSpec, me: PeerId, device: str) -> None:
+    def __init__(
+        self, peer: PeerContext, spec: RunSpec, me: PeerId, device: str, kind: str
+    ) -> None:
         self.peer, self.spec, self.me = peer, spec, me
         self.changes, self.clock, self.meter = Notifier(), precise_clock(), SpeedMeter()
         self.state = PlanState()
@@ -77,7 +79,7 @@ class Session:
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
         self.news: dict[str, Any] = {}
         address = partial(peer.runs.address, spec.name)
-        self._reporter = Reporter(spec, me, device, "", spec.data_fingerprint, peer.pool, address)
+        self._reporter = Reporter(spec, me, device, kind, spec.data_fingerprint, peer.pool, address)
         self._activity: Activity = "script"
         self._since, self._longest = self.clock(), 0.0
         self._examples, self._step_examples, self._step_seconds = 0, 0, 0.0
@@ -209,6 +211,11 @@ class Session:
                 self.meter.record_transfer(seconds, now)
             network = min(seconds, self.meter.transfer)
             pending.record_time(network=network, waiting=seconds - network)
+
+    @property
+    def seconds_in_script(self) -> float:
+        """The time since the script's last collective ended, or 0 during a collective."""
+        return self.clock() - self._since if self._activity == "script" else 0.0
 
     def end_step(self, step: int) -> None:
         """Record the end of a step. Its collectives may differ in cost, so they form one sample."""

@@ -47,7 +47,11 @@ class NumpyRun(Run):
         self._model, self.sizes = model, [model.weights.size]
         self._pending: Floats | None = None
         description = Description(
-            framework="numpy", device="NumPy", parameters=self.sizes[0], microbatches=microbatches
+            framework="numpy",
+            device="NumPy",
+            kind="numpy",
+            parameters=self.sizes[0],
+            microbatches=microbatches,
         )
         super().__init__(_NUMPY, [model, *objects], description, seed=0)
 

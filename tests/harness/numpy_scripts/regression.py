@@ -37,7 +37,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Fits a line.")
     parser.add_argument("--width", type=int, default=3)
     parser.add_argument("--epochs", type=int, default=EPOCHS)
-    parser.add_argument("--mistake", choices=["alone", "log", "after", "width"])
+    parser.add_argument("--mistake", choices=["alone", "log", "after", "width", "data"])
     parser.add_argument("--children", action="store_true", help="like a data loader's workers")
     parser.add_argument("--spawn", action="store_true")
     options = parser.parse_args()
@@ -61,6 +61,8 @@ def main() -> None:
     run = NumpyRun(model, microbatches=3)
     run.state.velocity = np.zeros(options.width, np.float32)
     batches = list(np.arange(EXAMPLES).reshape(-1, BATCH_SIZE))
+    if options.mistake == "data":
+        batches = [rows[::-1] for rows in batches]
     for epoch in run.epochs(options.epochs):
         if run.is_main:
             with Path("main").open("a") as file:
@@ -69,6 +71,7 @@ def main() -> None:
             for rows in batch:
                 errors = x[rows] @ model.weights - y[rows]
                 run.backward(float(np.mean(errors**2)), errors @ x[rows] / len(rows))
+                run.log(error=float(np.mean(np.abs(errors))))
                 if run.step >= 5 and Path("slow").exists():
                     time.sleep(0.1)
                 if run.step == 20 and Path("bug").exists():
@@ -77,6 +80,7 @@ def main() -> None:
                     run.log(loss=0.0)
             run.state.velocity = MOMENTUM * run.state.velocity + model.gradient
             model.weights -= RATE * run.state.velocity
+        run.log(val_norm=float(np.linalg.norm(model.weights)))
         print("finished epoch", epoch)
     if run.is_main:
         with Path("passed").open("a") as file:

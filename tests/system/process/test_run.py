@@ -194,8 +194,11 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
         assert refused.returncode == 2
         assert "parameters = 7" in refused.stderr
         running.wait_until(lambda: "parameters = 7" in running.stderr)
+        refused = run(*shlex.split(command), "--mistake", "data", cwd=home)
+        assert refused.returncode == 2, refused.stderr
+        running.wait_until(lambda: running.stderr.count("has left the run: ") == 2)
         with Running(*shlex.split(command), cwd=home) as joiner:
-            advance(running, home, 2)
+            advance(running, home, 3)
             os.kill(running.children()["worker-0"], signal.SIGTERM)
             running.wait_until(lambda: "worker-0" not in running.children())
             epochs = len(events(home, "epoch"))
@@ -205,7 +208,7 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
             assert joiner.process.wait(60) == 75
     assert (code, result["status"]) == (-signal.SIGINT, "stopped")
     assert [event["worker"] for event in events(home, "left")] == ["worker-0"]
-    assert not events(home, "evicted")
+    assert len(events(home, "evicted")) == 1  # the worker with other data
     assert not passed(home)
 
     (home / "slow").unlink()
