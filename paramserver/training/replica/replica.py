@@ -23,7 +23,7 @@ from paramserver.training.replica.session import Session, reportable
 log = logging.getLogger(__name__)
 
 STOP_PATIENCE = 1.0
-"""Seconds outside any collective after which a stop does not wait for a script whose steps are saved."""
+"""The seconds for which a stop waits for the next boundary of a script whose steps are all saved."""
 
 
 class _Purpose(NamedTuple):
