@@ -1,4 +1,4 @@
-"""Messages that checkpoint and restore tables and runs. Kinds 224 to 239, and 248 to 251."""
+"""Messages that checkpoint and restore tables and runs. Kinds 224 to 239, and 248 and 249."""
 
 from __future__ import annotations
 

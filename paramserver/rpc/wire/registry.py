@@ -3,7 +3,7 @@
 Messages are defined with the `message` decorator. Each has a numeric kind: 1 to 15 transport, 32 to
 63 coordination, 64 to 94 shard, 95 to 127 scheduler, 128 to 159 cluster, 160 to 175 doctor, 176 to
 191 scheduler events, 192 to 207 replication, 208 to 215 blobs, 216 to 223 detached runs,
-224 to 239 durable tables, 244 to 247, 252 and 253 scripts, 248 to 251 runs' stored checkpoints.
+224 to 239 durable tables, 244 to 247 and 251 to 254 scripts, 248 to 250 runs' stored checkpoints.
 Tests use the others from 240 on.
 """
 

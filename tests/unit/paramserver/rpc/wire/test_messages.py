@@ -19,7 +19,7 @@ for path in sorted(INSTALL_ROOT.glob("[pn]*/**/messages.py")):
     importlib.import_module(".".join(path.relative_to(INSTALL_ROOT).with_suffix("").parts))
 
 
-@message(254)
+@message(255)
 class Sample:
     """A message with one field of each sort."""
 
@@ -76,13 +76,13 @@ def test_a_default_is_not_shared() -> None:
 )
 def test_a_wrong_field_is_named(values: list[object], text: str) -> None:
     with pytest.raises(BadMessage, match=text):
-        decode(254, pack(values))
+        decode(255, pack(values))
 
 
 @pytest.mark.parametrize("meta", [b"", b"\x80", b"\xc0", b"\x81\x01\x02", b"\xa2ab"])
 def test_non_list_metadata_is_rejected(meta: bytes) -> None:
     with pytest.raises(BadMessage):
-        decode(254, meta)
+        decode(255, meta)
 
 
 def test_an_unknown_kind_is_rejected() -> None:
@@ -111,7 +111,7 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
     assert not missing, f"{[ours[kind].cls.__name__ for kind in missing]} declare no replies"
 
 
-@pytest.mark.parametrize("kind", [0, 256, 254, 1])
+@pytest.mark.parametrize("kind", [0, 256, 255, 1])
 def test_duplicate_or_invalid_kind_is_rejected(kind: int) -> None:
     with pytest.raises(ValueError, match="taken"):
         message(kind)(type("Another", (), {"__annotations__": {}}))
