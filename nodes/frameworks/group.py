@@ -95,7 +95,9 @@ class Group(Protocol):
             SystemExit: This worker is leaving, or the run has stopped.
         """
 
-    def begin(self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"") -> Collective:
+    def begin(
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+    ) -> Collective:
         """Begin the next collective.
 
         Args:
@@ -104,6 +106,8 @@ class Group(Protocol):
             parts: The number of parts; at least 1.
             sizes: The number of elements of each array, in about the order in which they are sent.
             note: This worker's entry in `Total.workers`.
+            stream: If given, the arrays may be compressed, as the settings ask. The error is added
+                to the next collective with this name and these sizes. Otherwise, the sums are exact.
         """
 
     def report_step(self, summary: StepSummary) -> None:
@@ -132,7 +136,9 @@ class LocalGroup:
         """Return all parts."""
         return range(parts)
 
-    def begin(self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"") -> Collective:
+    def begin(
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+    ) -> Collective:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)
 

@@ -81,6 +81,7 @@ class ScriptTask:
             "min_slice_bytes": MIN_SLICE_BYTES,
             "consistency": "bsp",
             "microbatches": fixed or microbatches or workers,
+            "compression": settings.train.build_compression(),
             "rows": script.sparse_tables(settings.seed),
             "row_slices": script.row_slices,
         }

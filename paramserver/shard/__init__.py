@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         load_snapshot,
     )
     from paramserver.shard.reducer.chunks import check_gathered
+    from paramserver.shard.reducer.payloads import compress, decompress, payload_size
     from paramserver.shard.reducer.service import Reducer
     from paramserver.shard.replication.replicator import ReplicationCounters, Replicator
     from paramserver.shard.rows.local import LocalRows

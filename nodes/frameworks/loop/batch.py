@@ -115,9 +115,10 @@ class Batch:
         """Compute the step together with the other workers, until its total is valid."""
         script, run = self._script, self._run
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
+        stream = f"{len(script.progress.phases)} {place} {run._passes}"
         for _ in range(MAX_TRIES):
             note = run._note(self._examples if self._compares_content else None)
-            collective = script.group.begin(label, parts, gradients.sizes, note)
+            collective = script.group.begin(label, parts, gradients.sizes, note, stream)
             total = yield from self._compute(collective, known, parts, gradients)
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)

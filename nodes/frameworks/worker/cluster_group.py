@@ -126,12 +126,12 @@ class ClusterGroup:
         self._call(partial(self._replica.saved, file))
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b""
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
     ) -> ClusterGroup:
         """See `Group.begin`."""
 
         def begin() -> None:
-            self._collective = self._replica.begin(label, parts, sizes, note)
+            self._collective = self._replica.begin(label, parts, sizes, note, stream)
 
         self._post(begin, wake=False)
         return self

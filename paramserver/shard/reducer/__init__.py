@@ -4,6 +4,7 @@ It keeps nothing durable: after any change of the run's chains, the workers send
 
     messages   the requests of workers, and the placement of chunks on shards
     chunks     the open sums and the last totals of one run; no I/O
+    payloads   the bytes of a compressed chunk
     service    the request handlers
 
 The protocol is described in docs/concepts/scripts.md.

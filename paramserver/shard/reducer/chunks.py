@@ -28,7 +28,7 @@ from paramserver.shard.memory import ArrayPool
 from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES, ChunkRef, frame
 
 Values = npt.NDArray[Any]
-"""A chunk's float32 elements, or its gathered bytes."""
+"""A chunk's float32 elements, its gathered bytes, or the payload of its compressed total."""
 
 REQUEST_BYTES = 1024
 """The memory that a stored request is assumed to take beside its body."""
@@ -199,6 +199,7 @@ class Reduction:
         chunk = chunk or ReducedChunk(ref.size)
         if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
             raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")
+        arriving = 4 * ref.size if ref.codec and arriving else arriving
         if chunk.total is None and self._memory + arriving > self._limit:
             raise OutOfMemory(
                 f"a shard needs more than {self._limit:,} bytes to add the gradients: raise "

@@ -13,6 +13,7 @@ from pydantic import Field
 
 from paramserver.cluster import ClusterMap, Member, TableEntry
 from paramserver.rpc import Count, RequestMessage, message
+from paramserver_kernels.codec import CodecName
 
 MAX_CHUNK_SIZE = 1 << 19
 """The most float32 elements in a chunk (2 MiB)."""
@@ -38,6 +39,7 @@ class ChunkRef(NamedTuple):
         signature: A hash of the collective's label, parts and sizes.
         number: The chunk's position. Chunk 0 gathers bytes, and the others add float32 elements.
         size: The number of elements; 0 in chunk 0.
+        codec: If set, the chunk's bodies are compressed; see `paramserver.shard.reducer.payloads`.
     """
 
     table: str
@@ -46,6 +48,7 @@ class ChunkRef(NamedTuple):
     signature: int
     number: Count
     size: Annotated[int, Field(ge=0, le=MAX_CHUNK_SIZE)]
+    codec: CodecName | None = None
 
 
 @message(88)

@@ -31,6 +31,7 @@ from paramserver.shard.reducer.messages import (
     RestoreTotal,
     reducers,
 )
+from paramserver.shard.reducer.payloads import compress_total, decompress
 
 MAX_INLINE_SIZE = 1 << 18
 """The most elements of a chunk that is added on the event loop (about 0.1 ms)."""
@@ -89,8 +90,13 @@ class Reducer:
         body, size = request.body, request.message.chunk.size
         if not body:
             return Summand(None)
-        if not size:
+        codec = request.message.chunk.codec
+        # A restored total is not decoded and encoded again, so that all workers get the same bytes.
+        if not size or (codec and isinstance(request.message, RestoreTotal)):
             return Summand(np.frombuffer(bytes(body), np.uint8))
+        if codec:
+            decompress(codec, body, values := np.empty(size, np.float32))
+            return Summand(values)
         if len(body) != 4 * size:
             raise BadMessage(f"the body has {len(body)} bytes, expected {4 * size}")
         held = HeldBody(self._bodies, size_class(len(body)), request.keep().release)
@@ -206,6 +212,8 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
         return Response(ChunkTotal(None, b"", reduction.main_label(message.chunk, message.live[0])))
     if (values := chunk.total.values) is None:
         return Response(ChunkTotal(0))
+    if message.chunk.codec and values.dtype == np.float32:  # only the first reply encodes it
+        chunk.total = Summand(values := compress_total(message.chunk.codec, values))
     check_gathered(values.nbytes)
     if values.nbytes == message.room:
         return Response(ChunkTotal(values.nbytes), [values.data.cast("B")])

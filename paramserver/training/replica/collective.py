@@ -3,13 +3,16 @@
 Everything that a worker has sent is valid only under one chain version of the run's table. When that
 changes, the worker cancels its requests and starts over. For each chunk, it then either contributes and
 waits again, or restores the total that it holds; see `paramserver.shard.reducer.chunks`.
+
+With compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps the
+error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -19,7 +22,7 @@ from paramserver.base import Backoff, Floats, PauseAwareClock, Span, pluralize
 from paramserver.errors import BadMessage, UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
 from paramserver.scheduler.messages import CheckIn, ReplicaPlan
-from paramserver.shard import check_gathered
+from paramserver.shard import check_gathered, compress, decompress, payload_size
 from paramserver.shard.reducer.messages import (
     MAX_CHUNK_SIZE,
     MAX_LABEL_CHARS,
@@ -35,8 +38,12 @@ from paramserver.training.replica.interface import Total
 from paramserver.training.replica.layout import first_subtree, layout_of, parts_of
 from paramserver.training.replica.session import Session
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
+from paramserver_kernels.codec import Codec
+from paramserver_kernels.engine.magnitude import is_bounded
 
 A = TypeVar("A")
+Body = list[Buffer] | Callable[[], list[Buffer]]
+"""A request's body, or a function that encodes it when its turn comes."""
 
 MAX_UPLOADS, MAX_POLLS = 8, 64
 """The most chunks of a collective that are being sent at once, and that are awaited at once. A poll
@@ -72,6 +79,7 @@ class Collective:
         call: What the workers compute.
         buffer: Receives the totals. It may be that of ``previous``; see `paramserver.shard.reducer`.
         previous: The last collective, whose totals others may lack until a chunk of this one closes.
+        residual: If given, the chunks are compressed with the run's codec; float32 [sum of the sizes].
 
     Attributes:
         offered: Once there is a result, the newest plan that any worker knew when it checked in.
@@ -84,7 +92,10 @@ class Collective:
         call: Call,
         buffer: Floats,
         previous: Collective | None,
+        residual: Floats | None,
     ) -> None:
+        lossy = session.spec.table.compression if residual is not None else None
+        self._codec, self._residual = lossy and Codec(lossy.codec, lossy.density), residual
         self._session, self._plan, self._call, self._buffer = session, plan, call, buffer
         self._rank, self._live = plan.members.index(session.me), session.live(plan)
         self._is_alone = len(self._live) == 1
@@ -96,9 +107,10 @@ class Collective:
         self._subtree: Span | None = None
         self._arrays: dict[int, Floats | None] = {}  # of the current subtree
         self._missing: list[int] = []  # for each chunk, the arrays that the subtree has yet to send
-        self._sent: list[tuple[int, Span, list[Buffer]]] = []
+        self._sent: list[tuple[int, Span, Body]] = []
         self._totals: dict[int, Buffer] = {}  # by chunk; empty for zeros
         self._result: Total | None = None
+        self._has_overflowed = False
         self._version, self._addresses = -1, list[str]()
         self._uploads: list[asyncio.Task[None]] = []
         self._polls: list[asyncio.Task[None]] = []
@@ -151,7 +163,17 @@ class Collective:
                 pieces = [(arrays[i], a, b) for i, a, b in self._layout.pieces[chunk]]
                 views = [_zeros()[: b - a] if one is None else one[a:b] for one, a, b in pieces]
                 is_zero = all(one is None for one, _, _ in pieces)
-                self._contribute(chunk, [] if is_zero else [view.data.cast("B") for view in views])
+                if self._codec and not is_zero:  # a retry must not use the residual again
+                    self._contribute(chunk, cache(partial(self._encode, chunk, views)))
+                else:
+                    self._contribute(chunk, [] if is_zero else [v.data.cast("B") for v in views])
+
+    def _encode(self, chunk: int, views: list[Floats]) -> list[Buffer]:
+        assert self._codec is not None and self._residual is not None  # noqa: PT018
+        span = self._layout.chunks[chunk]
+        # Once the total has arrived, the script may be overwriting the arrays.
+        residual = None if chunk in self._totals else self._residual[span.start : span.stop]
+        return [compress(self._codec, np.concatenate(views), residual).data]
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
         """End the current subtree with the bytes of each of its parts. Arrays not sent are zeros."""
@@ -204,28 +226,33 @@ class Collective:
 
     def _ref(self, chunk: int) -> ChunkRef:
         table, size = self._session.spec.table_name, len(self._layout.chunks[chunk])
-        return ChunkRef(table, self._version, self._call.number, self._signature, chunk, size)
+        codec = self._codec.name if self._codec and chunk else None
+        return ChunkRef(
+            table, self._version, self._call.number, self._signature, chunk, size, codec
+        )
 
-    def _contribute(self, chunk: int, body: list[Buffer]) -> None:
+    def _contribute(self, chunk: int, body: Body) -> None:
         assert self._subtree is not None
         self._sent.append((chunk, self._subtree, body))
         self._upload_sum(chunk, self._subtree, body)
 
-    def _upload_sum(self, chunk: int, subtree: Span, body: list[Buffer]) -> None:
+    def _upload_sum(self, chunk: int, subtree: Span, body: Body) -> None:
         if chunk not in self._totals and self._addresses:
             parts = self._call.parts
             self._upload(Contribute(self._ref(chunk), subtree.start, subtree.stop, parts), body)
 
-    def _upload(self, message: Contribute | RestoreTotal, body: list[Buffer]) -> None:
+    def _upload(self, message: Contribute | RestoreTotal, body: Body) -> None:
         async def upload() -> None:
             async with self._upload_slots:
-                await self._request(message, message.chunk, body)
+                await self._request(message, message.chunk, body() if callable(body) else body)
 
         self._uploads.append(self._session.spawn(upload()))
 
     async def _await_total(self, chunk: int, slots: asyncio.Semaphore) -> None:
         call, session, span = self._call, self._session, self._layout.chunks[chunk]
         into, label, body = self._buffer[span.start : span.stop].data.cast("B"), "", list[Buffer]()
+        if chunk and self._codec:
+            into = memoryview(bytearray(payload_size(self._codec, len(span))))
         if not chunk:
             arrays = f"{pluralize(len(call.sizes), 'array')} of {sum(call.sizes):,} numbers"
             label = (
@@ -253,7 +280,7 @@ class Collective:
                     continue
                 if reply.inline or reply.size in (0, len(into)):
                     return self._received(chunk, reply.inline or into[: reply.size])
-                if chunk:
+                if chunk and not self._codec:
                     raise BadMessage(f"a reducer's total has {reply.size} bytes, not {len(into)}")
                 into = memoryview(bytearray(reply.size))
 
@@ -261,10 +288,18 @@ class Collective:
         if self._previous is not None:  # a chunk has closed, so everybody has the earlier totals
             _cancel(self._previous._uploads)
             self._previous = None
-        self._totals[chunk] = total
         layout, parts = self._layout, self._call.parts
+        if self._codec and chunk and total:
+            span = layout.chunks[chunk]
+            decompress(self._codec.name, total, self._buffer[span.start : span.stop])
+            self._has_overflowed |= not is_bounded(self._buffer[span.start : span.stop])
+        self._totals[chunk] = total
         if len(self._totals) < len(layout.chunks):
             return
+        if self._has_overflowed and self._residual is not None:
+            self._residual.fill(
+                0
+            )  # the script skips this step, whose finite values may be huge too
         items, kind = unframe(bytes(self._totals[0])), encode(CheckIn(0, b""))[0]
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]
         plans = [self._plan, *(one.plan for one in check_ins if one.plan is not None)]

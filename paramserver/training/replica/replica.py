@@ -9,7 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.base import aligned
+import numpy as np
+
+from paramserver.base import Floats, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import Outcome, ReplicaPlan, ScriptRecord
@@ -24,6 +26,8 @@ log = logging.getLogger(__name__)
 
 STOP_PATIENCE = 1.0
 """The seconds for which a stop waits for the next boundary of a script whose steps are all saved."""
+MAX_STREAMS = 4
+"""The most residuals of compression that a worker keeps. A GAN needs two."""
 
 
 class _Purpose(NamedTuple):
@@ -60,6 +64,7 @@ class ScriptReplica:
         self._count = 0  # the collectives under the adopted plan
         self._current: Collective | None = None
         self._buffer = aligned(0)
+        self._residuals: dict[tuple[str, tuple[int, ...]], Floats] = {}  # the last used is last
         self._logged: dict[str, float] = {}
         self._purpose, self._leaving = _Purpose(), False
         self._publishing: asyncio.Task[None] | None = None
@@ -216,7 +221,9 @@ class ScriptReplica:
         await session.say_goodbye(reason, outcome)
         raise reason
 
-    def begin(self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"") -> Collective:
+    def begin(
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+    ) -> Collective:
         """Begin the next collective.
 
         Args:
@@ -225,6 +232,8 @@ class ScriptReplica:
             parts: The number of parts; at least 1.
             sizes: The number of elements of each array, in about the order in which they are sent.
             note: This worker's entry in `Total.workers`.
+            stream: If given, the arrays may be compressed, as the settings ask. The error is added
+                to the next collective with this name and these sizes. Otherwise, the sums are exact.
         """
         session, plan, previous = self._session, self._plan, self._current
         if not 0 < parts <= MAX_PARTS:
@@ -236,8 +245,21 @@ class ScriptReplica:
         # A joiner knows only the plan under which it starts, so the count restarts with each plan.
         session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
         call = Call(session.collective, label, parts, tuple(sizes), note)
-        self._current = Collective(session, plan, call, self._buffer, previous)
+        residual = self._residual(stream, call.sizes) if stream else None
+        self._current = Collective(session, plan, call, self._buffer, previous, residual)
         return self._current
+
+    def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:
+        residuals, key = self._residuals, (stream, sizes)
+        if self.spec.table.compression is None or len(self._session.live(self._plan)) == 1:
+            residuals.clear()
+            return None
+        residuals[key] = (
+            residuals.pop(key) if key in residuals else np.zeros(sum(sizes), np.float32)
+        )
+        if len(residuals) > MAX_STREAMS:
+            del residuals[next(iter(residuals))]
+        return residuals[key]
 
     def _follow(self) -> None:
         if self._current is not None and self._session.error is None:

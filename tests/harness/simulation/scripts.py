@@ -3,7 +3,8 @@
 Each collective has arrays of three kinds. Integer gradients depend on the script's state, and their
 total is known exactly. Large and small floats reveal the order of the additions. Noise differs each
 time that a part is computed, like dropout with an unseeded generator; the replicas add its total to
-their state, and compare that state in the next collective.
+their state, and compare that state in the next collective. In some runs, each step also has a
+compressed collective, whose total they compare in the same way.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, open_log
 from paramserver.config.spec.reduction import children
 from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
-from paramserver.config.spec.table import TableSpec
+from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.errors import RunEnded, TryAgain, Unreachable, UserError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
@@ -40,6 +41,7 @@ from paramserver.training.replica.layout import layout_of
 from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.replica.role import ScriptRole
 from paramserver.training.result import Result
+from paramserver_kernels.codec import CodecName
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.faults import KINDS, TERMINATE, Fault, inject
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
@@ -51,6 +53,7 @@ from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
 EXAMPLES, STEPS_PER_EPOCH = 12, 4
 RUN_TIMEOUT = 200.0
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
+CODECS = ("int4", "top_k", "int8", "bf16")
 LIMITS = (
     ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
@@ -111,6 +114,7 @@ class ScriptScenario:
             faults += [Fault(kind, at, rng.uniform(0.1, 2.0), name, name) for name in workers]
         spec = script_spec(
             rng.randint(1, len(workers) + 2),
+            CODECS[seed // 4 % len(CODECS)] if seed % 4 == 3 else None,
             seed=seed,
             elastic_microbatches=rng.random() < 0.3,
             min_workers=rng.randint(1, len(workers) - len(late)),
@@ -147,13 +151,14 @@ class ScriptScenario:
         )
 
 
-def script_spec(microbatches: int, **settings: object) -> RunSpec:
+def script_spec(microbatches: int, codec: CodecName | None = None, **settings: object) -> RunSpec:
     """Return the specification of a script's run."""
     table = TableSpec(
         size=MIN_SLICE_BYTES,
         consistency="bsp",
         microbatches=microbatches,
         min_slice_bytes=MIN_SLICE_BYTES,
+        compression=codec and Compression(codec=codec, density=0.1),
     )
     fixed = {"name": "run", "task": SCRIPT_TASK, "examples": 1, "table": table}
     return RunSpec.model_validate({**fixed, "recovery_timeout": RECOVERY_TIMEOUT, **settings})
@@ -340,6 +345,8 @@ class ScriptRun:
             has_passed_boundary = False
             if state.step == steps:
                 break
+            if replica.spec.table.compression is not None:
+                await self._compressed(replica, state)
             for sizes in sizes_of(self.scenario.spec.seed, state.step):
                 await self._collective(replica, state, sizes)
             replica.report_step(StepSummary(state.step, EXAMPLES, {"loss": 1.0}, 0.1))
@@ -399,6 +406,31 @@ class ScriptRun:
             self.loop.violations.append(f"wrong {wrong[0]} in step {state.step}: {total.workers}")
         state.weights = zlib.crc32(exact.tobytes(), state.weights)
         state.noise = zlib.crc32(noise.tobytes(), state.noise)
+        if self._withheld is not None:
+            self._interrupt(*self._withheld, [*total.workers])
+
+    async def _compressed(self, replica: ScriptReplica, state: State) -> None:
+        """Add noisy ones. In every third step, they are huge instead, and one is infinite."""
+        parts, overflows = replica.microbatches, state.step % 3 == 1
+        if state.step == self._interrupts and not replica.is_main:
+            self._withhold()
+        collective = replica.begin(f"compressed step {state.step}", parts, (800,), stream="ones")
+        while not isinstance(total := await collective.next(), Total):
+            await self._compute(len(total) / 2)
+            values = np.linspace(0.99, self.loop.random.uniform(1, 1.01), 800, dtype=np.float32)
+            values *= len(total) * (1e6 if overflows else 1)
+            values[0] = np.inf if overflows and total.start == 0 else values[0]
+            collective.send(0, values)
+            collective.finish([b""] * len(total), 0)
+        (summed,), compression = total.arrays, replica.spec.table.compression
+        assert summed is not None and compression is not None  # noqa: PT018
+        error = np.abs(summed / parts - 1).max()
+        limit = 100 if compression.codec == "top_k" else 0.5
+        if not (summed[0] == np.inf if overflows else 0 < error < limit):
+            self.loop.violations.append(
+                f"a compressed total is off by {error} in step {state.step}"
+            )
+        state.noise = zlib.crc32(summed.tobytes(), state.noise)
         if self._withheld is not None:
             self._interrupt(*self._withheld, [*total.workers])
 
