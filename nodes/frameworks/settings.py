@@ -14,7 +14,7 @@ from pydantic import Field, model_validator
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
 from paramserver.base import content_hash, open_file
 from paramserver.checkpoint import Checkpoint
-from paramserver.config import field_error, load
+from paramserver.config import DilocoSpec, field_error, load
 from paramserver.errors import BadCheckpoint, ConfigurationError
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")
@@ -33,7 +33,7 @@ class ScriptConfig(RunSettings):
         seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
             the random numbers of each microbatch.
         train: Microbatches, local steps, compression and restarts.
-        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
+        diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
         launch: The cluster manager that starts the peers, and their resources.
         device: The device on which the shards apply updates, which is the CPU by default, and each
@@ -50,10 +50,11 @@ class ScriptConfig(RunSettings):
     def _check(self) -> Self:
         if self.mode != "diloco" and self.train.local_steps != 1:
             raise field_error("train.local_steps", f'requires mode "diloco", not "{self.mode}"')
-        if self.mode == "diloco" and self.train.microbatches is not None:
+        for key in self.diloco.model_dump(
+            include=set(DilocoSpec.model_fields), exclude_defaults=True
+        ):
             raise field_error(
-                "train.microbatches",
-                'cannot be combined with mode "diloco": pass microbatches= to prepare()',
+                f"diloco.{key}", "applies only to recipes: a script's rounds wait for all workers"
             )
         return self
 

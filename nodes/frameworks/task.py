@@ -76,6 +76,8 @@ class ScriptTask:
             raise UserError(
                 f"the script asks for {script.microbatches} microbatches, but the run has {fixed}"
             )
+        if script.rows and settings.mode == "diloco":
+            raise UserError(f'the mode "diloco" cannot train the sparse table {min(script.rows)}')
         table = {
             "size": script.row_slices if script.rows else SLICES * MIN_SLICE_BYTES // 4,
             "min_slice_bytes": MIN_SLICE_BYTES,

@@ -120,7 +120,6 @@ class StepResult:
         learning_rate: The rate of the last local step, if the `Compute` chose it.
 
     In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
-    An `InPlaceCompute` may return ``weight`` too, which then applies only to ``sums``.
     """
 
     examples: int
@@ -241,23 +240,6 @@ class LocalCompute(Protocol):
         Returns:
             The metrics summed over all minibatches.
         """
-
-
-@runtime_checkable
-class InPlaceCompute(LocalCompute, Protocol):
-    """A `LocalCompute` for DiLoCo that keeps the weights itself, and has its own optimizer.
-
-    Its `train_locally` receives no weights and does not write to ``out``. Instead, the worker calls
-    `download` and `upload` when a fragment synchronizes. Their argument ``weights`` is the worker's
-    array in host memory, float32 [table size], which the `Compute` may train directly. The worker
-    uploads the whole array before the first step, and again after each evaluation.
-    """
-
-    def download(self, weights: Floats, span: slice) -> None:
-        """Write the trained values of every tensor that overlaps ``span`` into ``weights``."""
-
-    def upload(self, weights: Floats, span: slice) -> None:
-        """Replace every tensor that overlaps ``span`` with its values in ``weights``."""
 
 
 class RowReader(Protocol):

@@ -8,11 +8,13 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `drift` checks that the workers still have the same state.
+- `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
 - `variables` finds code that reads one worker's results as if they were the step's.
 """
 
 from nodes.frameworks.loop.batch import Batch
+from nodes.frameworks.loop.rounds import ModelTensors
 from nodes.frameworks.loop.run import Run
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 
-__all__ = ["Batch", "Gradients", "Microbatch", "Run", "SubtreeSum"]
+__all__ = ["Batch", "Gradients", "Microbatch", "ModelTensors", "Run", "SubtreeSum"]

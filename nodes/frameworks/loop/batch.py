@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import math
 import sys
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -69,7 +69,10 @@ class Batch:
 
     @property
     def loss(self) -> Any:
-        """The whole step's loss in the latest loop over this batch, as a scalar of the framework."""
+        """The whole step's loss in the latest loop over this batch, as a scalar of the framework.
+
+        In DiLoCo, it and `metrics` are the means of all workers over the last round.
+        """
         return self._run._scalar(self.metrics["loss"])
 
     @property
@@ -91,41 +94,62 @@ class Batch:
         yield from run._rehearse(self, place)
         # What earlier steps have shown about this loop. All workers know the same.
         known = run._phase["places"].setdefault(place, {"calls": 0, "unit": 1.0, "probed": False})
-        parts, gradients = run._parts(self.size), run._gradients()
+        parts, gradients, rounds = run._parts(self.size), run._gradients(), run._rounds
+        own = rounds.begin_microbatches(parts) if rounds else range(parts)
+        examples = sum(self.size * (i + 1) // parts - self.size * i // parts for i in own)
+        whole = (
+            self.size / examples if rounds else 1.0
+        )  # scales a local step's sums up to the step's
         try:
-            total, records = yield from self._reduce(place, known, parts, gradients)
+            total, records = yield from self._reduce(place, known, parts, own, gradients)
             counted = [record for record in records if record.calls] or records
             weight, unit = sum(record.weight for record in counted), self.size * known["unit"]
-            scale = unit / weight if weight and not any(record.sums for record in records) else 1.0
+            scale = (
+                unit / weight if weight and not any(record.sums for record in records) else whole
+            )
             gradients.apply(total.arrays, scale, [record.tree for record in records])
         finally:
             gradients.close()
         self._metrics = weighted_means(({**r.metrics, "loss": r.means}, r.weight) for r in counted)
-        self._metrics["loss"] = self._metrics.get("loss", 0.0) + sum(r.sums for r in records)
+        self._metrics["loss"] = self._metrics.get("loss", 0.0) + whole * sum(
+            r.sums for r in records
+        )
         if weight:  # a power of two, so that scaling by it is exact
-            known["unit"] = 2.0 ** max(round(math.log2(weight / self.size)), 0)
+            known["unit"] = 2.0 ** max(round(math.log2(weight / examples)), 0)
         if known["calls"] >= 0:
             known["calls"] = max(known["calls"], *(record.calls for record in records))
         known["probed"] |= not self._script.is_local
         run._end_microbatches(self, total)
+        if rounds:
+            self._metrics = rounds.end_microbatches(
+                place, self._examples, examples, self._metrics, probes=self._compares_content
+            )
 
     def _reduce(
-        self, place: str, known: dict[str, Any], parts: int, gradients: Gradients
+        self,
+        place: str,
+        known: dict[str, Any],
+        parts: int,
+        own: Sequence[int],
+        gradients: Gradients,
     ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
         """Compute the step together with the other workers, until its total is valid."""
         script, run = self._script, self._run
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
         stream = f"{len(script.progress.phases)} {place} {run._passes}"
         for _ in range(MAX_TRIES):
-            note = run._note(self._examples if self._compares_content else None)
-            collective = script.group.begin(label, parts, gradients.sizes, note, stream)
-            total = yield from self._compute(collective, known, parts, gradients)
+            if run._rounds:
+                collective = LocalGroup().begin(label, len(own), gradients.sizes)
+            else:
+                note = run._note(self._examples if self._compares_content else None)
+                collective = script.group.begin(label, parts, gradients.sizes, note, stream)
+            total = yield from self._compute(collective, known, parts, own, gradients)
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)
             ]
             if any(record.is_invalid for record in records):
                 known["calls"] = -1  # this loop's gradients are never again sent early
-            elif script.is_local or gradients.expects_overflow or _is_finite(total):
+            elif run._steps_alone or gradients.expects_overflow or _is_finite(total):
                 return total, records
             elif (alone := (yield from self._diagnose(label, known, parts, gradients))) is not None:
                 return alone, records
@@ -140,7 +164,9 @@ class Batch:
         that total is returned. Otherwise the workers that do get it leave the run.
         """
         collective = LocalGroup().begin(label, parts, gradients.sizes)
-        total = yield from self._compute(collective, known | {"calls": -1}, parts, gradients)
+        total = yield from self._compute(
+            collective, known | {"calls": -1}, parts, range(parts), gradients
+        )
         is_finite_here = _is_finite(total)
         healthy = self._script.exchange(f"the check of {label}", is_finite_here)
         if not is_finite_here and any(healthy.values()):
@@ -151,13 +177,22 @@ class Batch:
         return None if is_finite_here else total
 
     def _compute(
-        self, collective: Collective, known: dict[str, Any], parts: int, gradients: Gradients
+        self,
+        collective: Collective,
+        known: dict[str, Any],
+        parts: int,
+        indices: Sequence[int],
+        gradients: Gradients,
     ) -> Generator[Any, None, Total]:
-        """Compute the parts of a collective that are assigned to this worker, and return the total."""
+        """Compute the parts of a collective that are assigned to this worker, and return the total.
+
+        The collective's parts are the microbatches ``indices`` of the step's ``parts``.
+        """
         run, framework = self._run, self._script.framework
         while not isinstance(work := _next(collective), Total):
             pieces = [
-                run._pieces(self._step, self.size, parts, i) for i in range(work.start, work.stop)
+                run._pieces(self._step, self.size, parts, i)
+                for i in indices[work.start : work.stop]
             ]
             send = partial(gradients.send, collective)
             sums, notes = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send), []

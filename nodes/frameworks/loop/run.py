@@ -28,6 +28,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import StepSummary, Total
 from nodes.frameworks.loop.batch import Batch
 from nodes.frameworks.loop.drift import is_due
+from nodes.frameworks.loop.rounds import LocalRounds, ModelTensors
 from nodes.frameworks.loop.script import END, Loop, script_of
 from nodes.frameworks.loop.sums import Gradients, Microbatch, add_metrics, means_of
 from nodes.frameworks.state import Framework, advance_counters, decode, encode, isolate_branch
@@ -122,6 +123,11 @@ class Run(ABC):
         self._in_step, self._passes, self._warned = False, 0, False
         self.state, self.is_main, self.epoch = script.state.variables, IsMain(self), 0
         script.check_state = weakref.WeakMethod(self._check_finite)
+        self._rounds: LocalRounds | None = None
+        if script.settings is not None and script.settings.mode == "diloco":
+            self._tensors()  # which refuses what DiLoCo cannot train
+            self._rounds = LocalRounds(self, script.settings)
+            objects = [*objects, self._rounds.outer]
         self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
         self._epochs_left = 1
 
@@ -190,6 +196,7 @@ class Run(ABC):
             The output of each batch, in order and in every worker.
         """
         self._require_whole_step("run.evaluate()")
+        self._end_round()
         script, outputs = self._script, list[T]()
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
 
@@ -235,19 +242,27 @@ class Run(ABC):
     def _steps(self, data: Iterable[Any], iterator: Callable[[], Any]) -> Iterator[Any]:
         script = self._script
         self._require_whole_step("run.steps()")
+        self._end_round()
         with script.open_loop() as loop:
             if loop.index == END:
                 return
             script.mark(loop.position)
-            if script.is_catching_up:
+            if script.is_catching_up or self._rounds:  # DiLoCo's last loop may have had no boundary
                 script.boundary((*loop.position, loop.index))
             with contextlib.closing(self._resume_source(loop, data)) as loop.source:
                 if loop.index:
                     advance_counters(iterator(), loop.index)
-                yield from self._take_steps(loop, loop.source)
+                try:
+                    yield from self._take_steps(loop, loop.source)
+                except GeneratorExit:  # the script has left the loop, with `break` or an exception
+                    if self._rounds and self._open_batch is None and loop in script.loops:
+                        self._rounds.synchronize_quietly()
+                    raise
+            self._end_round()
             if len(loop.position) == 1:
                 self._end_epoch()
-            script.compare(always=self._epochs_left == 1)
+            if not self._rounds:
+                script.compare(always=self._epochs_left == 1)
 
     def _take_steps(self, loop: Loop, source: BatchSource) -> Iterator[Any]:
         script, progress, started = self._script, self._script.progress, time.monotonic()
@@ -257,6 +272,8 @@ class Run(ABC):
         )
         while (drawn := source.next()) is not None:
             self._in_step, self._passes = True, 0
+            if self._rounds:
+                self._rounds.open()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
             try:
                 yield (
@@ -268,7 +285,11 @@ class Run(ABC):
                 self._end_step()
             self._require_whole_step("the next step")
             script.advance(loop)
-            if is_due(self.step):
+            if self._rounds:
+                if not (self._rounds.is_due or loop.index == source.length):
+                    continue
+                self._end_round()
+            elif is_due(self.step):
                 script.compare()
             # The code after the last step may fail, so a checkpoint protects what was trained.
             is_last = self._epochs_left == 1 and loop.index == source.length
@@ -303,7 +324,16 @@ class Run(ABC):
         if summary is not None and self._open_batch is None:
             progress.steps += 1
             add_metrics(progress.epoch_sums, dict(summary.metrics), summary.examples)
-            self._script.group.report_step(summary)
+            self._script.group.report_step(
+                summary._replace(local=self._rounds.pop_work()) if self._rounds else summary
+            )
+
+    def _end_round(self) -> None:
+        """In DiLoCo, give all workers the same model. The rest of a step belongs to the next round."""
+        if self._rounds:
+            self._rounds.synchronize()
+            if self._in_step:
+                self._rounds.open()
 
     def _end_epoch(self) -> None:
         progress = self._script.progress
@@ -320,6 +350,11 @@ class Run(ABC):
             )
 
     # What a `Batch` needs
+
+    @property
+    def _steps_alone(self) -> bool:
+        """True if a step needs no other worker, so that its gradients can stay on the device."""
+        return self._script.is_local or self._rounds is not None
 
     def _seed(self, *keys: object) -> int:
         return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
@@ -400,6 +435,14 @@ class Run(ABC):
 
     def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         return open_source(data, self._script.framework, self._script.generators, predict)
+
+    def _tensors(self) -> ModelTensors:
+        """Return the parameters and buffers that DiLoCo synchronizes, in a fixed order."""
+        raise UserError(f'the mode "diloco" does not support {self._description.framework} scripts')
+
+    def _assign(self, name: str, tensor: Any, values: Any) -> None:
+        """Give one of the `_tensors` the values of a NumPy array."""
+        raise NotImplementedError
 
     def _evaluating(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()

@@ -83,6 +83,7 @@ class Script:
     Attributes:
         group: The workers with which this one trains. While it catches up, it is alone.
         is_local: True if there are no other workers, because the script was started with ``python``.
+        settings: The run's settings, or None without a run.
         loops: The open loops, outermost first, after one entry for the script itself.
         has_skipped: True from the first skipped loop until this worker has caught up.
         saved_source: The position in the data at which this worker has joined.
@@ -96,6 +97,7 @@ class Script:
         self._group: Group = current_group() or LocalGroup()
         self.group: Group = self._group
         self.is_local = isinstance(self._group, LocalGroup)
+        self.settings = self._group.settings
         self.loops, self.has_skipped = [Loop(())], False
         self._position: Position | None = None
         self._snapshot: Snapshot | None = None

@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
-from nodes.frameworks.loop import Run
+from nodes.frameworks.loop import ModelTensors, Run
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
@@ -201,9 +201,27 @@ class TorchRun(Run):
             self._names,
             self._buffers,
             expects_overflow=any(scaler.is_enabled() for scaler in self._scalers),
-            stays_on_device=self._script.is_local,
+            stays_on_device=self._steps_alone,
         )
         return self._collecting
+
+    def _tensors(self) -> ModelTensors:
+        groups = [group for one in self._optimizers for group in one.param_groups]
+        optimized = {parameter for group in groups for parameter in group["params"]}
+        tensors: ModelTensors = {}
+        for number, (parameter, name) in enumerate(self._names.items()):
+            is_trained = parameter in optimized if groups else parameter.requires_grad
+            name += f" ({number})" * (name in tensors)
+            tensors[name] = parameter, "trained" if is_trained else "averaged"
+        for prefix, module in self._modules.items():
+            for name, buffer in module.named_buffers(recurse=False):
+                is_cache = name in getattr(module, "_non_persistent_buffers_set", ())
+                if TORCH.is_tensor(buffer) and not is_cache:
+                    tensors[f"{prefix}.{name}"] = buffer, "buffer"
+        return tensors
+
+    def _assign(self, name: str, tensor: Any, values: Any) -> None:
+        tensor.detach().copy_(torch.from_numpy(values))
 
     def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         self._find_tensors()

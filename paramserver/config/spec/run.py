@@ -264,6 +264,9 @@ class RunSpec(FrozenModel):
                 "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "
                 "its optimizer state with it"
             )
+        settings = self.recipe.get("settings") if self.runs_script else None
+        if isinstance(settings, dict) and settings.get("mode") == "diloco":
+            return "DiLoCo is not bit-identical: its result depends on the workers and their shares"
         if self.table.compression is not None:
             return (
                 "compression is not bit-identical across clusters and failures: each worker keeps "

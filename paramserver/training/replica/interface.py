@@ -34,12 +34,15 @@ class StepSummary(NamedTuple):
         examples: The examples of the whole step.
         metrics: The step's mean of each metric. One of them is "loss".
         learning_rate: The rate of the first parameter group, if the framework exposes it.
+        local: In DiLoCo, the examples that this worker has computed outside of collectives, and the
+            seconds that they took.
     """
 
     step: int
     examples: int
     metrics: Mapping[str, float]
     learning_rate: float | None = None
+    local: tuple[int, float] = (0, 0.0)
 
 
 class SavedState(NamedTuple):

@@ -272,7 +272,7 @@ class ScriptReplica:
         rate = float(rate) if rate is not None and 0 <= rate <= MAX_RATE else None
         metrics = reportable(summary.metrics)
         session.add_record(ScriptRecord("step", summary.step, 0, summary.examples, metrics, rate))
-        session.end_step(summary.step)
+        session.end_step(summary.step, *summary.local)
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report that ``epoch`` (from 1, over all loops) has ended."""

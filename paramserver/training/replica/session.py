@@ -217,8 +217,14 @@ class Session:
         """The time since the script's last collective ended, or 0 during a collective."""
         return self.clock() - self._since if self._activity == "script" else 0.0
 
-    def end_step(self, step: int) -> None:
-        """Record the end of a step. Its collectives may differ in cost, so they form one sample."""
+    def end_step(self, step: int, examples: int, seconds: float) -> None:
+        """Record the end of a step. Its collectives may differ in cost, so they form one sample.
+
+        The worker has computed ``examples`` more in ``seconds``, outside of any collective.
+        """
+        self._step_examples += examples
+        self._step_seconds += seconds
+        self._reporter.pending.record_time(compute=seconds)
         self.step, now = step + 1, self.clock()
         self.meter.start_microbatch(self._step_examples, 0, now - self._step_seconds)
         self.meter.end_microbatch(now, typical=True)

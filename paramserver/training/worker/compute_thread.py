@@ -19,7 +19,6 @@ from paramserver.training.task import (
     FULL_BATCH,
     CheckedCompute,
     Compute,
-    InPlaceCompute,
     LocalCompute,
     LocalSteps,
     MicrobatchInfo,
@@ -76,7 +75,6 @@ class ComputeThread:
     ) -> None:
         self._spec = spec
         self.compute = compute
-        self.in_place = compute if isinstance(compute, InPlaceCompute) else None
         self._local = compute if isinstance(compute, LocalCompute) else None
         self._executor = executor
         self._reporter = reporter
@@ -225,12 +223,12 @@ class ComputeThread:
         Raises:
             UserError: The `Compute` cannot take the local steps of this run's mode.
         """
-        if self._local is None or (self.in_place is not None and self._spec.diloco is None):
+        if self._local is None:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
         rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
         steps = LocalSteps(epoch, batches, rate, momentum, update, add)
         result = await self.run(self._local.train_locally, weights, steps, out)
-        return result if self.in_place is not None else self._checked(result)
+        return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
         """Validate the loss weight, unused ranges and parameter groups in a `Compute`'s result.

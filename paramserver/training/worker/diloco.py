@@ -51,7 +51,6 @@ from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, T
 from paramserver.shard import Encoded
 from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult
-from paramserver.training.worker.local_weights import LocalWeights
 from paramserver.training.worker.trainer import Trainer
 from paramserver_kernels.engine.magnitude import is_finite
 
@@ -151,8 +150,7 @@ class DilocoTrainer(Trainer):
         assert self.spec.diloco is not None
         self._settings = self.spec.diloco
         self._now = asyncio.get_running_loop().time
-        self._weights = LocalWeights(self.spec.table, self.thread)
-        self._local = self._weights.array
+        self._local, self._trained = aligned(self.spec.table.size), aligned(self.spec.table.size)
         self._pushed = aligned(
             self.spec.table.size
         )  # the local weights at each fragment's last push
@@ -187,7 +185,7 @@ class DilocoTrainer(Trainer):
             async with asyncio.TaskGroup() as group:
                 reporting = group.create_task(self._report(session))
                 await self._pull(session, range(count))
-                await self.thread.run(self._weights.reset, session.shared.weights)
+                await self.thread.run(np.copyto, self._local, session.shared.weights)
                 if await self._train(session, group):
                     await self._flush(session, group)
                 reporting.cancel()
@@ -240,7 +238,10 @@ class DilocoTrainer(Trainer):
         # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
         update = work.epoch * -(-self.spec.examples // size) + work.start // size
         with self.stopwatch.measure("compute"):
-            result = await self._weights.train(work.epoch, batches, update, work.learning_rate)
+            result = await self.thread.train_locally(
+                self._local, work.epoch, batches, update, self._trained, work.learning_rate
+            )
+            await self.thread.run(np.copyto, self._local, self._trained)
         where = f"positions {work.start} to {stop} of epoch {work.epoch}"
         if not self.thread.check_finite(result, where):
             return False
@@ -281,15 +282,19 @@ class DilocoTrainer(Trainer):
 
         The difference overwrites ``shared``, which is not needed again until the next pull refills it.
         """
-        self._weights.download(fragment.span)
         self._pushed[fragment.span] = self._local[fragment.span]
-        span, state = self._weights.split(fragment.span)
+        span, state = self._split(fragment.span)
         shared[state] = self._local[state]  # a round averages the state itself
         with np.errstate(all="ignore"):
             shared[span] -= self._local[span]
         if not is_finite(shared[fragment.span]):
             raise NonFinite("its local steps produced NaN or infinity")
         return self.table.encode(shared, fragment.slices)
+
+    def _split(self, span: slice) -> tuple[slice, slice]:
+        """Return the trainable weights of a span, and its non-trainable state."""
+        middle = min(max(self.spec.table.size - self.spec.table.state, span.start), span.stop)
+        return slice(span.start, middle), slice(middle, span.stop)
 
     async def _exchange(
         self, session: _Session, sync: int, change: Floats | Encoded, examples: int, *, last: bool
@@ -345,15 +350,13 @@ class DilocoTrainer(Trainer):
         """
 
         def rebase(whole: slice) -> None:
-            self._weights.download(whole)
-            span, state = self._weights.split(whole)
+            span, state = self._split(whole)
             self._local[span] -= self._pushed[span]
             self._local[span] += session.shared.weights[span]
             # State stays between two valid values, so that a variance cannot become negative.
             own, mean = self._local[state], session.shared.weights[state]
             limits = np.minimum(own, mean), np.maximum(own, mean)
             np.clip(own - self._pushed[state] + mean, *limits, out=own)
-            self._weights.upload(whole)
 
         for fragment in session.fragments:
             if fragment.arrived:

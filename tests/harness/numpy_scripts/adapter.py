@@ -9,7 +9,7 @@ import numpy as np
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Collective
-from nodes.frameworks.loop import Microbatch, Run
+from nodes.frameworks.loop import Microbatch, ModelTensors, Run
 from nodes.frameworks.loop.sums import SubtreeSum
 from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
@@ -62,6 +62,12 @@ class NumpyRun(Run):
 
     def _gradients(self) -> NumpyRun:
         return self
+
+    def _tensors(self) -> ModelTensors:
+        return {"weights": (self._model.weights, "trained")}
+
+    def _assign(self, name: str, tensor: Any, values: Any) -> None:
+        tensor[:] = values
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         self._pending = None

@@ -16,7 +16,7 @@ from paramserver.errors import ConfigurationError
         (["train.local_steps=5"], 'train.local_steps.*requires mode "diloco"'),
         (["diloco.grace=9"], 'diloco.grace.*requires mode "diloco"'),
         (["train.compression=int8", "train.top_k_density=0.2"], "requires train.compression"),
-        (["mode=diloco", "train.microbatches=2"], "pass microbatches= to prepare"),
+        (["mode=diloco", "diloco.overlap=false"], "diloco.overlap.*only to recipes"),
         (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
         (["mode=average"], "mode.*diloco"),
     ],
@@ -34,8 +34,10 @@ def checkpoint_with(*sets: str) -> Any:
 def test_settings_survive_a_resume() -> None:
     sets = ("mode=diloco", "diloco.momentum=0.2", "checkpoint.every=5", "cluster.workers=3")
     assert load_script_config([], {}, checkpoint_with(*sets)) == load_script_config(sets, {})
-    changed = load_script_config(["diloco.grace=9"], {"cluster.peers": 1}, checkpoint_with(*sets))
-    assert (changed.diloco.momentum, changed.diloco.grace) == (0.2, 9)
+    changed = load_script_config(
+        ["diloco.learning_rate=9"], {"cluster.peers": 1}, checkpoint_with(*sets)
+    )
+    assert (changed.diloco.momentum, changed.diloco.learning_rate) == (0.2, 9)
     assert changed.cluster.worker_count == 1
 
 

@@ -1,0 +1,285 @@
+"""DiLoCo (Douillard et al. 2023), in which a script's workers synchronize only once per round.
+
+In a local step, a worker computes its own microbatches, and its optimizer gets their mean gradient. A
+*round* ends after ``train.local_steps`` steps, with a loop over steps, or at ``run.evaluate``. The
+workers then average their changes, weighted by examples, and each applies the same outer optimizer.
+
+The invariant is that all workers have the same parameters and buffers between two rounds, and that
+boundaries lie only there. Within a round, all workers must still take the same path through the script.
+So `Batch.metrics` are the means of the last round, which all workers know.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import numpy as np
+import xxhash
+
+from nodes.frameworks.data import StepExamples
+from nodes.frameworks.group import Total
+from nodes.frameworks.loop.sums import add_metrics, means_of
+from nodes.frameworks.state import decode, encode
+from paramserver.base import Floats
+from paramserver.config import Optimizer
+from paramserver.errors import ParamserverError, UserError
+from paramserver_kernels.engine.magnitude import is_finite
+
+if TYPE_CHECKING:
+    from nodes.frameworks.loop.run import Run
+
+log = logging.getLogger(__name__)
+
+TensorRole = Literal["trained", "averaged", "buffer"]
+"""Only a trained parameter gets the outer optimizer. A buffer is never compressed."""
+ModelTensors = dict[str, tuple[Any, TensorRole]]
+_Sums = dict[str, tuple[float, float]]
+
+SAME_PATH = "in DiLoCo, leave a loop only on batch.loss or batch.metrics, which all workers share"
+
+
+class OuterOptimizer:
+    """SGD with Nesterov momentum on the workers' mean change. It is saved with the script's objects."""
+
+    def __init__(self, settings: Optimizer) -> None:
+        self._settings, self.rounds, self._velocities = settings, 0, dict[str, Floats]()
+
+    def update(self, name: str, change: Floats) -> Floats:
+        """Return what this round subtracts from a parameter, given its old minus its mean new value."""
+        rate, momentum, _ = self._settings.hyperparameters_at(self.rounds)
+        velocity = self._velocities.get(name)
+        if velocity is None or velocity.shape != change.shape:
+            velocity = np.zeros_like(change)
+        self._velocities[name] = velocity = np.float32(momentum) * velocity + change
+        return np.float32(rate) * (change + np.float32(momentum) * velocity)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state."""
+        return {"rounds": self.rounds, "velocities": self._velocities}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from the result of `state_dict`."""
+        self.rounds, self._velocities = state["rounds"], state["velocities"]
+
+
+class _Note(NamedTuple):
+    """What a worker tells the others at the end of a round.
+
+    Attributes:
+        step: The step that it has reached.
+        path: A hash of the loops and batches of its steps.
+        start: A hash of each tensor at the start of the round.
+        changed: The names of the tensors that it has changed.
+        examples: The examples on which it has trained.
+        sums: The sums of the metrics of each loop over microbatches.
+        compared: Its generators' checksum, and a probe of the data; see `Run._compare`.
+    """
+
+    step: int
+    path: int
+    start: dict[str, int]
+    changed: list[str]
+    examples: int
+    sums: dict[str, _Sums]
+    compared: Any
+
+
+class LocalRounds:
+    """The rounds of one `Run`.
+
+    Attributes:
+        outer: The outer optimizer.
+    """
+
+    def __init__(self, run: Run, settings: Any) -> None:
+        self._run, self._script, self._length = run, run._script, settings.train.local_steps
+        self.outer = OuterOptimizer(settings.diloco.build_optimizer())
+        self._error: BaseException | None = None
+        self._work = 0, 0.0
+        self._start: dict[str, Any] | None = None  # the tensors' values, while a round is open
+        self._first = self._path = self._examples = self._due = 0
+        self._sums: dict[str, _Sums] = {}
+        self._probe: Any = None
+        self._is_spare, self._began = False, 0.0
+
+    @property
+    def is_due(self) -> bool:
+        """True if the round has had all its steps."""
+        return self._run.step - self._first >= self._length
+
+    def open(self) -> None:
+        """Open a round, unless one is open."""
+        if self._start is None:
+            tensors, read = self._run._tensors(), self._script.framework.to_numpy
+            self._start = {
+                name: np.array(read(one), order="C") for name, (one, _) in tensors.items()
+            }
+            self._first, self._path, self._examples, self._due = self._run.step, 0, 0, 0
+            self._sums, self._probe = {}, None
+
+    def begin_microbatches(self, parts: int) -> Sequence[int]:
+        """Return the microbatches that this worker computes. Its optimizer needs at least one."""
+        own = self._script.group.share(parts)
+        self._is_spare, self._began = not own, time.monotonic()
+        return own or [self._run.step % parts]
+
+    def pop_work(self) -> tuple[int, float]:
+        """Return the examples and seconds of this worker's microbatches since the last call."""
+        work, self._work = self._work, (0, 0.0)
+        return work
+
+    def end_microbatches(
+        self,
+        place: str,
+        examples: StepExamples,
+        own: int,
+        metrics: dict[str, float],
+        *,
+        probes: bool,
+    ) -> dict[str, float]:
+        """Record a loop over ``own`` of a step's examples, and return the metrics that all share."""
+        run, script = self._run, self._script
+        self._path = run._seed(self._path, script.loops[-1].position, place, examples.checksum)
+        self._work = self._work[0] + own, self._work[1] + time.monotonic() - self._began
+        self._examples += 0 if self._is_spare else own  # another worker has the same examples
+        self._due += examples.count
+        if probes:
+            self._probe = tuple(examples.probe(run._seed("probe")))
+        add_metrics(self._sums.setdefault(place, {}), metrics, max(own, 1))
+        known = run._phase["places"][place]
+        if "metrics" not in known:  # no round has had this loop yet
+            label = f"the first step at {place}"
+            known["metrics"] = _means([*script.exchange(label, self._sums[place]).values()])
+        return dict(known["metrics"])
+
+    def synchronize(self) -> None:
+        """End the open round, if there is one. All workers must do so at the same place.
+
+        Raises:
+            UserError: The workers have taken different paths, or began the round with different values.
+            ParamserverError: Training has diverged.
+        """
+        if self._error is not None:
+            raise self._error
+        if (start := self._start) is None:
+            return
+        run, script, self._start = self._run, self._script, None
+        tensors = run._tensors()
+        now = {name: script.framework.to_numpy(one) for name, (one, _) in tensors.items()}
+        for name, values in now.items():
+            if name not in start or start[name].shape != values.shape:
+                raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
+        changed = [name for name in now if not np.array_equal(now[name], start[name])]
+        hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
+        compared = script.generators.checksum(), self._probe
+        own = _Note(run.step, self._path, hashes, changed, self._examples, self._sums, compared)
+        notes = self._meet(own)
+        run._compare({name: note.compared for name, note in notes.items()})
+        # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.
+        while True:
+            names = [name for name in now if any(name in note.changed for note in notes.values())]
+            buffers = {name: now[name] for name in changed if tensors[name][1] == "buffer"}
+            summed = [name for name in names if tensors[name][1] != "buffer"]
+            counted = sum(note.examples for note in notes.values())
+            weight = own.examples / counted if counted else 1 / len(notes)
+            changes = [np.asarray((start[n] - now[n]) * weight, np.float32).ravel() for n in summed]
+            total = self._add(changes, encode((weight, buffers), script.framework))
+            arrays = [None if array is None else array.copy() for array in total.arrays]
+            alive = script.exchange("the end of a round", None)
+            if alive.keys() == notes.keys():
+                break
+            notes = {name: notes[name] for name in alive}
+        parts = [decode(part, script.framework) for part in total.parts if part]
+        self._apply(tensors, start, names, dict(zip(summed, arrays, strict=True)), parts)
+        for place in self._sums:
+            run._phase["places"][place]["metrics"] = _means([n.sums[place] for n in notes.values()])
+        if counted < self._due and script.is_main:
+            log.warning(
+                f"{self._due - counted:,} of the {self._due:,} examples of steps {self._first} to "
+                f"{run.step - 1} were lost with a worker, and are not trained again"
+            )
+
+    def synchronize_quietly(self) -> None:
+        """End the round in a generator's finalizer. The next `synchronize` raises any error."""
+        try:
+            self.synchronize()
+        except (ParamserverError, SystemExit) as error:
+            self._error = error
+
+    def _meet(self, own: _Note) -> dict[str, _Note]:
+        """Return every worker's note, once it is certain that all have taken the same steps."""
+        label = "the end of a round's steps"
+        while True:
+            notes = {k: _Note(*v) for k, v in self._script.exchange(label, tuple(own)).items()}
+            first = min(notes, key=lambda name: notes[name].step)
+            if all(note.step == notes[first].step for note in notes.values()):
+                break
+            early = f"{first} has ended its round at step {notes[first].step}, before the others"
+            if own.step == notes[first].step:
+                raise UserError(f"{early}: {SAME_PATH}")
+            # An exception may have ended that worker's loop. The others then go on without it.
+            label = f"a round's end, where {early} ({SAME_PATH})"
+        for name, note in notes.items():
+            if note.path != notes[first].path:
+                raise UserError(
+                    f"{name} and {first} have had different batches or loops before step {own.step}: "
+                    f"all workers must load the same data, and {SAME_PATH}"
+                )
+            for key in (
+                key for key in note.start if note.start[key] != notes[first].start.get(key)
+            ):
+                raise UserError(
+                    f"{name} and {first} differ in {key} at step {self._first}. Between loops over "
+                    "steps, each worker must change it alike, and not only if run.is_main"
+                )
+        return notes
+
+    def _add(self, changes: Sequence[Floats], data: bytes) -> Total:
+        """Add up the workers' changes. Each sends its own with its first part, and then zeros."""
+        group, sizes = self._script.group, [change.size for change in changes]
+        collective = group.begin("the sum of a round", group.microbatches, sizes, stream="rounds")
+        while not isinstance(work := collective.next(), Total):
+            for index, change in enumerate(changes):
+                collective.send(index, change)
+            collective.finish([data] + [b""] * (len(work) - 1), 0)
+            changes, data = (), b""
+        return work
+
+    def _apply(
+        self,
+        tensors: ModelTensors,
+        start: dict[str, Any],
+        names: Sequence[str],
+        changes: dict[str, Floats | None],
+        parts: Sequence[tuple[float, dict[str, Any]]],
+    ) -> None:
+        """Set the named tensors to the round's result. ``parts`` are workers' weights and buffers."""
+        weights = sum(weight for weight, _ in parts) or 1.0
+        for name in names:
+            (tensor, role), old = tensors[name], start[name]
+            if role == "buffer":
+                terms = [w / weights * own.get(name, old).astype(float) for w, own in parts if w]
+                new = sum(terms) if terms else old
+                new = new if old.dtype.kind == "f" else np.rint(new)
+            else:
+                change = changes[name]
+                if change is None or not is_finite(change):
+                    raise ParamserverError(
+                        f"training diverged: the local steps before step {self._run.step} have given "
+                        f"{name} NaN or infinity; lower the learning rate"
+                    )
+                change = change / np.float32(weights)
+                update = self.outer.update(name, change) if role == "trained" else change
+                new = old - update.reshape(old.shape)
+            self._run._assign(name, tensor, np.asarray(new, old.dtype))
+        self.outer.rounds += bool(changes)
+
+
+def _means(workers: Sequence[_Sums]) -> dict[str, float]:
+    sums: _Sums = {}
+    for name, (total, weight) in (item for own in workers for item in own.items()):
+        add_metrics(sums, {name: total / weight}, weight)
+    return means_of(sums)

@@ -1,0 +1,212 @@
+"""DiLoCo's rounds, with NumPy scripts that take turns in threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from nodes.frameworks.group import LocalGroup, SaveState, Total
+from nodes.frameworks.loop.script import Script
+from nodes.frameworks.settings import load_script_config
+from paramserver.base.spans import Span
+from paramserver.errors import ParamserverError, UserError
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+
+SETTINGS = load_script_config(
+    ["mode=diloco", "train.local_steps=3", "diloco.learning_rate=0.8"], {}
+)
+BATCHES = list(np.random.default_rng(0).standard_normal((7, 6, 2)).astype(np.float32))
+SHARES = {"a": [0, 1], "b": [2], "spare": []}
+
+
+class Cluster:
+    """Runs one script at a time. A script's turn ends only while it waits in a collective."""
+
+    def __init__(self, directory: Path, *, start: Path | None = None) -> None:
+        self.directory, self.start, self.saved = directory, start, list[Path]()
+        self.turn, self.live = threading.Condition(), list(SHARES)
+        self.arrived: dict[int, dict[str, Worker]] = {}
+        self.totals: dict[int, Total | None] = {}
+        self.dies_in_sum: str | None = None
+
+    def run(self, script: Callable[[str], Any]) -> dict[str, Future[Any]]:
+        local = threading.local()
+
+        def work(name: str) -> Any:
+            with self.turn:
+                local.group = Worker(self, name)
+                try:
+                    return script(name)
+                finally:
+                    self.live.remove(name)
+                    self.turn.notify_all()
+
+        with (
+            mock.patch("nodes.frameworks.loop.run.script_of", Script),
+            mock.patch(
+                "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
+            ),
+            ThreadPoolExecutor(len(SHARES)) as pool,
+        ):
+            return {name: pool.submit(work, name) for name in SHARES}
+
+
+class Worker(LocalGroup):
+    """A worker's `Group`, and its open collective. It takes over nothing from a dead worker."""
+
+    microbatches, settings = 3, SETTINGS
+
+    def __init__(self, cluster: Cluster, name: str) -> None:
+        super().__init__()
+        self.cluster, self.name, self.number, self.is_main = cluster, name, 0, name == "a"
+
+    def share(self, parts: int) -> Sequence[int]:
+        return SHARES[self.name]
+
+    def join(self, description: object) -> Path | None:
+        return self.cluster.start
+
+    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+        if self.is_main:
+            self.cluster.saved.append(self.cluster.directory / str(len(self.cluster.saved)))
+            save(self.cluster.saved[-1])
+
+    def begin(
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+    ) -> Worker:
+        self.label, self.note, self.number = label, note, self.number + 1
+        self.arrays, self.parts = [np.zeros(size, np.float32) for size in sizes], list[bytes]()
+        self.is_done = not (sizes and SHARES[self.name])
+        return self
+
+    def send(self, index: int, array: Any) -> None:
+        self.arrays[index] = array
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        self.parts, self.is_done = [*parts], True
+
+    def next(self) -> Span | Total:
+        cluster, number = self.cluster, self.number
+        if not self.is_done:
+            return Span(0, 1)
+        arrived = cluster.arrived.setdefault(number, {})
+        arrived[self.name] = self
+        cluster.turn.notify_all()
+        if self.arrays and self.name == cluster.dies_in_sum:
+            self.parts = []  # its arrays have arrived, but not its weight
+            raise OSError("killed")
+        is_complete = lambda: number in cluster.totals or arrived.keys() >= {*cluster.live}  # noqa: E731
+        assert cluster.turn.wait_for(is_complete, 30)
+        if number not in cluster.totals:
+            workers = [arrived[name] for name in sorted(arrived)]
+            arrays = [sum(each) for each in zip(*(one.arrays for one in workers), strict=False)]
+            parts = [part for one in workers for part in one.parts]
+            total = Total(arrays, parts, {one.name: one.note for one in workers})
+            cluster.totals[number] = total if len({one.label for one in workers}) == 1 else None
+        if (result := cluster.totals[number]) is None:
+            raise UserError(f"diverged at {self.label}")
+        return result
+
+
+def train(after_step: Callable[[NumpyRun, Any], object] = lambda *_: False) -> Any:
+    """Move the weights toward the examples, for two epochs or until ``after_step`` returns True."""
+    run = NumpyRun(model := Model(2))
+    for _ in run.epochs(2):
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.backward(float(((model.weights - x) ** 2).mean()), model.weights - x.mean(0))
+            model.weights -= 0.1 * model.gradient
+            if after_step(run, batch):
+                break
+    return model.weights
+
+
+def reference(steps: int = 7, rows: Sequence[slice] = (slice(0, 4), slice(4, 6))) -> Any:
+    """Return the result of two epochs of ``steps``, for workers that have these rows of each batch."""
+    weights, velocity, outer = np.zeros(2), np.zeros(2), SETTINGS.diloco.build_optimizer()
+    for number, first in enumerate([*range(0, steps, 3)] * 2):
+        copies = [weights.copy() for _ in rows]
+        for batch in BATCHES[first : min(first + 3, steps)]:
+            for own, local in zip(rows, copies, strict=True):
+                local -= 0.1 * (local - batch[own].mean(0))
+        change = weights - np.average(copies, 0, [own.stop - own.start for own in rows])
+        momentum = outer.hyperparameters_at(number)[1]
+        velocity = momentum * velocity + change
+        weights = weights - 0.8 * (change + momentum * velocity)
+    return weights
+
+
+def assert_all_have(results: dict[str, Future[Any]], expected: Any) -> None:
+    assert len({one.result().tobytes() for one in results.values()}) == 1
+    np.testing.assert_allclose(results["a"].result(), expected, rtol=1e-4)
+
+
+def test_rounds_match_a_reference_and_continue_from_every_boundary(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    assert_all_have(cluster.run(lambda _: train()), reference())
+    assert len(cluster.saved) == 1 + 2 * (1 + 3)  # at prepare(), and around each round
+    (later := tmp_path / "later").mkdir()
+    for state in cluster.saved:
+        assert_all_have(Cluster(later, start=state).run(lambda _: train()), reference())
+
+
+def test_all_workers_see_one_loss_and_a_break_ends_the_round(tmp_path: Path) -> None:
+    losses: dict[str, list[float]] = {name: [] for name in SHARES}
+
+    def script(name: str) -> Any:
+        return train(lambda run, batch: losses[name].append(batch.loss) or run.step % 5 == 4)
+
+    assert_all_have(Cluster(tmp_path).run(script), reference(5))
+    assert losses["a"] == losses["b"] == losses["spare"]
+    assert len(set(losses["a"])) == 4  # that of the first step, and of three rounds
+
+
+@pytest.mark.parametrize("step", [1, 2])
+def test_a_break_in_only_one_worker_is_refused(step: int, tmp_path: Path) -> None:
+    def script(name: str) -> Any:
+        return train(lambda run, _: name == "b" and run.step == step)
+
+    with pytest.raises(UserError, match=r"leave a loop only on batch\.loss"):
+        Cluster(tmp_path).run(script)["b"].result()
+
+
+def test_an_exception_ends_only_its_worker(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    results = Cluster(tmp_path).run(lambda name: train(lambda *_: name == "b" and 1 / 0))
+    assert isinstance(results.pop("b").exception(), ZeroDivisionError)
+    assert_all_have(results, reference(rows=[slice(0, 4)]))
+    assert "6 of the 18 examples of steps 0 to 2 were lost" in caplog.text
+
+
+def test_a_sum_in_which_a_worker_has_died_is_repeated(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    cluster.dies_in_sum = "b"
+    results = cluster.run(lambda _: train())
+    assert isinstance(results.pop("b").exception(), OSError)
+    assert_all_have(results, reference(rows=[slice(0, 4)]))
+
+
+def test_workers_that_begin_a_round_with_different_weights_are_refused(tmp_path: Path) -> None:
+    def script(name: str) -> None:
+        run = NumpyRun(model := Model(2))
+        model.weights += name == "b"
+        list(run.steps(1))
+
+    with pytest.raises(UserError, match="b and a differ in weights"):
+        Cluster(tmp_path).run(script)["a"].result()
+
+
+def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
+    def script(name: str) -> Any:
+        return train(lambda run, _: name == "b" and run._model.weights.fill(np.nan))
+
+    with pytest.raises(ParamserverError, match="diverged.* weights NaN"):
+        Cluster(tmp_path).run(script)["a"].result()
