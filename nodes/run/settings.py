@@ -98,7 +98,8 @@ class DilocoConfig(Section):
             far from convergence, and worse for a model that converges at a constant learning rate.
         momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
             method. The first rounds' changes are the largest, and full momentum overshoots them.
-        fragments: The number of parts of the model that synchronize in turn.
+        fragments: The number of parts of the model that synchronize in turn. This key and the
+            following ones apply only to recipes.
         overlap: Whether workers continue training while a fragment synchronizes.
         quorum: The fraction of the workers that must have pushed before a round can close.
         grace: The seconds for which a round that has its quorum waits for the remaining workers. A push
@@ -132,9 +133,8 @@ class RunTrainConfig(Section):
 
     Attributes:
         microbatches: The number of microbatches per step, unless the script sets it.
-        local_steps: In the mode `"diloco"`, the steps of the fastest worker between two
-            synchronizations of each weight, 100 by default.
-        compression: Compresses the workers' pushes and pulls, as in a recipe.
+        local_steps: In the mode `"diloco"`, the steps between two synchronizations, 100 by default.
+        compression: Compresses the workers' gradients and their total, with a recipe's codecs.
         top_k_density: The fraction of the elements that `"top_k"` sends.
         max_restarts: The number of automatic restarts from the latest checkpoint, as in a recipe.
     """

@@ -237,18 +237,12 @@ class Speed(NamedTuple):
 
 
 class RangeDone(NamedTuple):
-    """The metrics of one SSP or ASP push, with which a worker has trained up to `position`.
-
-    A script that takes local steps also reports the `weight` by which `sums` are divided to get means,
-    and the `learning_rate` of its last step.
-    """
+    """The metrics of one SSP or ASP push, with which a worker has trained up to `position`."""
 
     assignment: int
     position: int
     examples: int
     sums: Sums
-    weight: Weight | None = None
-    learning_rate: RateValue | None = None
 
 
 class RangeEvaluated(NamedTuple):

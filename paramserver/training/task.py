@@ -117,7 +117,6 @@ class StepResult:
         groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
             optimizer and schedule.
         rows: The gradient of each sparse table that has one, by name, summed like the dense gradient.
-        learning_rate: The rate of the last local step, if the `Compute` chose it.
 
     In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
     """
@@ -130,12 +129,11 @@ class StepResult:
     unused: tuple[tuple[int, int], ...] = ()
     groups: tuple[ParameterGroup, ...] = ()
     rows: Mapping[str, RowGradient] = field(default_factory=dict)
-    learning_rate: float | None = None
 
     def __add__(self, other: StepResult) -> StepResult:
         """Combine the results of two minibatches.
 
-        Example counts, metric sums and loss weights are added. The learning rate is that of ``other``.
+        Example counts, metric sums and loss weights are added.
         """
         sums = dict(self.sums)
         for name, value in other.sums.items():
@@ -144,8 +142,7 @@ class StepResult:
         if self.weight is not None or other.weight is not None:
             weight = sum(r.examples if r.weight is None else r.weight for r in (self, other))
         finite = self.finite and other.finite
-        examples, rate = self.examples + other.examples, other.learning_rate
-        return StepResult(examples, sums, finite, weight=weight, learning_rate=rate)
+        return StepResult(self.examples + other.examples, sums, finite, weight=weight)
 
 
 class Compute(Protocol):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -21,11 +22,12 @@ from nodes.frameworks.jax.state import (
     is_key,
     is_kind,
     is_mutable,
+    is_variable,
     named_leaves,
     value_of,
 )
 from nodes.frameworks.jax.variables import Changes, are_equal, fold_in
-from nodes.frameworks.loop import Batch, Run
+from nodes.frameworks.loop import Batch, ModelTensors, Run
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state.trees import is_user_file
 from paramserver.config import MAX_MICROBATCHES
@@ -200,11 +202,32 @@ class JaxRun(Run):
             )
 
     def _gradients(self) -> JaxGradients:
-        is_local = self._script.is_local
         self._collecting = JaxGradients(
-            Changes(self._tree), self._structure, stays_on_device=is_local
+            Changes(self._tree), self._structure, stays_on_device=self._steps_alone
         )
         return self._collecting
+
+    def _tensors(self) -> ModelTensors:
+        trained, tensors = {id(one) for one in self._parameters().values()}, ModelTensors()
+        if not trained:
+            raise UserError("DiLoCo needs the parameters in run.state.params, or in an NNX module")
+        for name, leaf in named_leaves(self._tree).items():
+            if not JAX.is_tensor(value := value_of(leaf)) or is_kind(leaf, "OptState", "RngState"):
+                continue
+            if is_kind(leaf, "Param") or re.match(r"run\.state\.(\w+\.)?params\b", name):
+                tensors[name] = value, "trained" if id(value) in trained else "averaged"
+            elif is_variable(leaf) or "batch_stats" in name:
+                tensors[name] = value, "buffer"
+        return tensors
+
+    def _assign(self, name: str, tensor: Any, values: Any) -> None:
+        new = JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)
+        if is_variable(leaf := named_leaves(self._tree)[name]):
+            leaf.set_raw_value(new)
+            return
+        old = self.state[key := name.split(".")[2]]
+        leaves = named_leaves({"run.state": {key: old}}) | {name: new}
+        self.state[key] = jax.tree.structure(old, is_variable).unflatten(leaves.values())
 
     def _end_step(self) -> None:
         super()._end_step()

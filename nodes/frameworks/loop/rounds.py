@@ -185,7 +185,9 @@ class LocalRounds:
             summed = [name for name in names if tensors[name][1] != "buffer"]
             counted = sum(note.examples for note in notes.values())
             weight = own.examples / counted if counted else 1 / len(notes)
-            changes = [np.asarray((start[n] - now[n]) * weight, np.float32).ravel() for n in summed]
+            changes = [
+                np.ravel(np.subtract(start[n], now[n], dtype=np.float32) * weight) for n in summed
+            ]
             total = self._add(changes, encode((weight, buffers), script.framework))
             arrays = [None if array is None else array.copy() for array in total.arrays]
             alive = script.exchange("the end of a round", None)
@@ -263,7 +265,7 @@ class LocalRounds:
             if role == "buffer":
                 terms = [w / weights * own.get(name, old).astype(float) for w, own in parts if w]
                 new = sum(terms) if terms else old
-                new = new if old.dtype.kind == "f" else np.rint(new)
+                new = np.rint(new) if old.dtype.kind in "biu" else new
             else:
                 change = changes[name]
                 if change is None or not is_finite(change):

@@ -436,13 +436,13 @@ class Run(ABC):
     def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         return open_source(data, self._script.framework, self._script.generators, predict)
 
+    @abstractmethod
     def _tensors(self) -> ModelTensors:
         """Return the parameters and buffers that DiLoCo synchronizes, in a fixed order."""
-        raise UserError(f'the mode "diloco" does not support {self._description.framework} scripts')
 
+    @abstractmethod
     def _assign(self, name: str, tensor: Any, values: Any) -> None:
         """Give one of the `_tensors` the values of a NumPy array."""
-        raise NotImplementedError
 
     def _evaluating(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()

@@ -160,13 +160,12 @@ class RunSpec(FrozenModel):
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
             every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
             Dean et al. 2012).
-        diloco: If set (ASP only), ``local_optimizer`` or a script's own optimizer keeps its state, and
+        diloco: If set (ASP only), ``local_optimizer`` keeps its state, and
             the table's optimizer applies the workers' mean change after every ``local_steps`` steps
             of the fastest worker.
         epochs: The total number of epochs, including pretraining.
-        max_steps: If set (BSP or DiLoCo), training ends after this many steps, even within an epoch,
-            which is then reported and validated like a whole one. In BSP, a resumed run may change it.
-            In DiLoCo it counts the local steps of all workers, and must reach into the last epoch.
+        max_steps: If set (BSP only), training ends after this many steps, even within an epoch,
+            which is then reported and validated like a whole one. A resumed run may change it.
         pretraining: The layers that are pretrained, in order, during the first epochs.
         examples: The size of the training set.
         test_examples: The size of the test set.
@@ -225,33 +224,21 @@ class RunSpec(FrozenModel):
     def _check(self) -> Self:
         if self.max_workers is not None and self.max_workers < self.min_workers:
             raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
-        counts_steps = self.table.consistency == "bsp" or self.diloco is not None
+        counts_steps = self.table.consistency == "bsp"
         if self.max_steps is not None and (
             not counts_steps or self.uses_solver or self.pretraining
         ):
-            raise ValueError("max_steps requires BSP or DiLoCo, without a solver or pretraining")
-        if self.examples_in(self.epochs - 1) <= 0:
-            raise ValueError("in DiLoCo, max_steps must reach into the last epoch")
+            raise ValueError("max_steps requires BSP, without a solver or pretraining")
         if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
             raise ValueError(
                 'sparse tables require mode "gradient", a dense weight, and no pretraining'
             )
-        has_optimizer = self.local_optimizer is not None or self.runs_script
+        has_optimizer = self.local_optimizer is not None
         if self.diloco is not None and (
             self.table.consistency != "asp" or not has_optimizer or self.pretraining
         ):
             raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
         return self
-
-    def examples_in(self, epoch: int) -> int:
-        """Return the number of examples to assign to workers in an epoch, which is counted from 0.
-
-        In a DiLoCo run, ``max_steps`` may shorten the last epoch.
-        """
-        if self.max_steps is None or self.diloco is None:
-            return self.examples
-        steps = self.max_steps - epoch * -(-self.examples // self.batch_size)
-        return min(steps * self.batch_size, self.examples)
 
     @property
     def approximation(self) -> str | None:

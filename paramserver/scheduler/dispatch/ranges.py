@@ -202,7 +202,7 @@ class RangeAssigner:
             if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
                 # Assignments shrink toward a barrier, so that the workers reach it together.
                 assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
-                unassigned = self.spec.examples_in(queue.next_epoch) - assigned
+                unassigned = self.spec.examples - assigned
                 wanted = min(wanted, unassigned // (workers * batch_size))
             work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
             new, drained = ([], True) if work is None else ([self.grant(*work)], False)
@@ -249,7 +249,7 @@ class RangeAssigner:
         if number >= self.spec.epochs or blocked:
             return None
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
-        if epoch.assigned >= (limit := self.spec.examples_in(number)):
+        if epoch.assigned >= (limit := self.spec.examples):
             return None
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
@@ -299,7 +299,7 @@ class RangeAssigner:
         An epoch is removed only after all earlier epochs are complete too.
         """
         epochs, finished = self.queue.epochs, []
-        while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples_in(min(epochs)):
+        while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples:
             self.queue.next_epoch = max(self.queue.next_epoch, min(epochs) + 1)  # if cut short
             finished.append(epochs.pop(min(epochs)).sums)
         return finished

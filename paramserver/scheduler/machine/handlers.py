@@ -293,10 +293,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         _record_steps(run, worker, report, report.progress, now)
     if report.ranges:
         run.ranges.bound.chain_version = max(run.ranges.bound.chain_version, report.chain_version)
-    for number, position, examples, sums, weight, rate in report.ranges:
-        if rate is not None:
-            run.statistics.reported_rate = rate
-        run.range_done(worker, number, position, MetricSums(examples, sums, weight), now)
+    for number, position, examples, sums in report.ranges:
+        run.range_done(worker, number, position, MetricSums(examples, sums), now)
     for number, examples, sums, weight in report.evaluated:
         run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
     if report.replica is not None:

@@ -188,8 +188,8 @@ class Statistics(Totals):
                 return self.examples * max(self.planned_steps, self.steps) // self.steps
             return self.examples_per_epoch * (self.planned_epochs or 0) * bool(self.epochs_done)
         spec, size = self.spec, self.spec.examples
-        if spec.max_steps is None or spec.diloco is not None:
-            return size * (spec.epochs - 1) + spec.examples_in(spec.epochs - 1)
+        if spec.max_steps is None:
+            return size * spec.epochs
         stride = self.stride or spec.batch_size * spec.local_steps
         steps, rest = max(spec.max_steps - self.steps, 0), -self.examples % size
         if steps * stride <= rest:

@@ -325,8 +325,7 @@ class DilocoTrainer(Trainer):
         synced = min(other.synced for other in session.fragments)
         while session.unsynced and session.unsynced[0].after <= synced:
             _, assignment, position, result = session.unsynced.popleft()
-            sums, rate = dict(result.sums), result.learning_rate
-            done = RangeDone(assignment, position, result.examples, sums, result.weight, rate)
+            done = RangeDone(assignment, position, result.examples, dict(result.sums))
             self.reporter.pending.range_done(done, self.table.router.entry.chain_version)
         if not last:
             session.closed = max(session.closed, sync)

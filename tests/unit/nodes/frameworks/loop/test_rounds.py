@@ -53,6 +53,9 @@ class Cluster:
             mock.patch(
                 "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
             ),
+            mock.patch(
+                "nodes.frameworks.state.frames._scopes", dict
+            ),  # they would hold the cluster
             ThreadPoolExecutor(len(SHARES)) as pool,
         ):
             return {name: pool.submit(work, name) for name in SHARES}

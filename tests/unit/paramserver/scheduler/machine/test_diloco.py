@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 from paramserver.config.spec.run import DilocoSpec
 from paramserver.config.spec.table import Optimizer
 from paramserver.scheduler.machine.instructions import Respond
-from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
     Heartbeat,
     Leave,
-    RangeDone,
     SyncProgress,
     SyncState,
     TrainRange,
@@ -87,18 +85,3 @@ def test_worker_is_evicted_only_if_a_step_takes_far_longer_than_its_last() -> No
         apply_event(run, Heartbeat("run", *B), now)
         sync(run, known, 16, now)
         assert tick(run, now) == evicted
-
-
-def test_step_limit_cuts_the_last_epoch_short() -> None:
-    run, work = started(examples=40, test_examples=0, epochs=2, max_steps=5)
-    assert run.statistics.total_examples == 40 + 32
-    while not run.finished:
-        done = RangeDone(
-            work.assignment, work.stop, work.stop - work.start, {"loss": 6.0}, 3.0, 0.25
-        )
-        apply_event(run, report(A, ranges=[done]), 0.0)
-        SavedProgress.from_dict(run.progress(0.0), run.spec)
-        work = cast(TrainRange, request_work(run, A, 0.0))
-    totals = run.statistics
-    assert (run.status, totals.steps, totals.examples, totals.epochs_done) == ("done", 5, 72, 2)
-    assert (totals.loss, totals.learning_rate) == (2.0, 0.25)

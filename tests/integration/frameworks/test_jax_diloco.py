@@ -1,0 +1,48 @@
+"""DiLoCo finds and replaces the parameters of a JAX script, wherever the script keeps them."""
+
+# ruff: noqa: E402
+import pytest
+
+jax = pytest.importorskip("jax")
+nnx = pytest.importorskip("flax.nnx")
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import paramserver.jax
+from paramserver.errors import UserError
+from tests.harness.local_rounds import script_with
+
+HALVING = ("mode=diloco", "train.local_steps=2", "diloco.learning_rate=0.5", "diloco.momentum=0")
+BATCHES = [np.ones((2, 1), np.float32)] * 3
+
+
+@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
+def test_a_round_changes_the_parameters_but_not_the_other_state(dtype: type) -> None:
+    with script_with(*HALVING):
+        run = paramserver.jax.prepare(params={"w": [jnp.zeros(2, dtype)]}, count=jnp.zeros(()))
+        for batch in run.steps(BATCHES):
+            for _ in batch:
+                run.accumulate(0.0, {"w": [jnp.ones(2, dtype)]})
+            run.state.params = jax.tree.map(jnp.subtract, run.state.params, run.grads)
+            run.state.count += 1
+    (weights,) = run.state.params["w"]
+    assert (weights.tolist(), weights.dtype, run.state.count) == ([-1.5, -1.5], dtype, 3)
+
+
+def test_a_round_changes_an_nnx_module_in_place() -> None:
+    model = nnx.Linear(1, 1, rngs=nnx.Rngs(0))
+    optimizer = nnx.Optimizer(model, optax.sgd(1.0), wrt=nnx.Param)
+    with script_with(*HALVING):
+        run = paramserver.jax.prepare(model, optimizer)
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.accumulate(*nnx.value_and_grad(lambda m, x: m(x).mean())(model, x))
+            optimizer.update(model, run.grads)
+    assert (model.bias[...].tolist(), optimizer.step[...]) == ([-1.5], 3)
+
+
+def test_parameters_under_another_name_are_refused() -> None:
+    with script_with(*HALVING), pytest.raises(UserError, match=r"run\.state\.params"):
+        paramserver.jax.prepare(weights=jnp.zeros(2))
