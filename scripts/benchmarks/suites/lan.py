@@ -150,7 +150,9 @@ async def _compare(
         if scenario.script:
             started = training_script(network, job, settings.device)
             async with started as (run, groups), _slowed(scenario, *groups):
-                return await _steady_costs(run, periods, network)
+                done = max(event.get("step", 0) for event in run.events)
+                warmup = Period(periods.warmup.seconds, periods.warmup.steps + done)
+                return await _steady_costs(run, Periods(warmup, periods.window), network)
         async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
             await cluster.start()
             last = cluster.peers[len(links) - 1].process.pid

@@ -16,7 +16,7 @@ from scripts.benchmarks.suites.ddp import fused_optimizer, load_task, use_one_th
 from scripts.benchmarks.suites.jobs import Job, set_options
 from scripts.benchmarks.suites.kernels.torch_network import build_network
 from scripts.benchmarks.suites.slowlink.cluster import Cluster
-from scripts.benchmarks.suites.slowlink.network import Network
+from scripts.benchmarks.suites.slowlink.network import Host, Network
 from scripts.benchmarks.suites.steady_run import EPOCHS
 
 MINIBATCHES = 16
@@ -27,18 +27,27 @@ MINIBATCHES = 16
 async def training_script(
     network: Network, job: Job, device: str
 ) -> AsyncIterator[tuple[Command, list[int]]]:
-    """Start a shard and a worker on each host; yield the driver and the last host's process IDs."""
-    script, hosts = (__file__, job.recipe, *set_options(job.overrides)), network.hosts
-    async with Cluster(network, ["shard"] * len(hosts), device, {}) as cluster:
+    """Start a shard and a worker on each host, and wait until all of them train.
+
+    Yields:
+        The driver, which has started the first host's worker, and the last host's process groups.
+    """
+    script, (first, *others) = (__file__, job.recipe, *set_options(job.overrides)), network.hosts
+    async with Cluster(network, ["shard"] * len(network.hosts), device, {}) as cluster:
+
+        async def start(host: Host, *command: str) -> Command:
+            options = f"--listen={host.address}:0", *cluster.join_options
+            running = host.running("paramserver", *command, *options, *script)
+            return await cluster.enter_async_context(running)
+
         await cluster.start()
-        options = f"--output={OUTPUT}", f"--set=cluster.min_workers={len(hosts)}"
-        driver = hosts[0].running("paramserver", "run", *options, *cluster.join_options, *script)
-        run = await cluster.enter_async_context(driver)
-        for host in hosts:
-            options = f"--name={host.name}-worker", f"--listen={host.address}:0"
-            worker = host.running("paramserver", "worker", *options, *cluster.join_options, *script)
-            last = await cluster.enter_async_context(worker)
-        yield run, [cluster.peers[len(hosts) - 1].process.pid, last.process.pid]
+        run = await start(first, "run", "--workers=1", f"--output={OUTPUT}")
+        workers = [await start(host, "worker", f"--name={host.name}-worker") for host in others]
+        await run.until(
+            lambda: any(event.get("workers") == len(network.hosts) for event in run.events),
+            "train on all hosts",
+        )
+        yield run, [cluster.peers[len(others)].process.pid, workers[-1].process.pid]
 
 
 def main() -> None:
