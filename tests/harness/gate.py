@@ -40,6 +40,6 @@ class Gate:
         part.replace(self._directory / "limits")
 
     def arrived(self) -> list[int]:
-        """Return the PIDs of the copies that have reached the gate."""
+        """Return the PIDs of the workers that have reached the gate."""
         markers = self._directory.glob(f"*-at-{self._step}")
         return sorted(int(path.name.partition("-")[0]) for path in markers)
