@@ -65,6 +65,7 @@ class JaxGradients:
         result: The step's gradient and auxiliary values, once the loop has ended.
     """
 
+    sizes: Sequence[int]
     expects_overflow = False
 
     def __init__(
@@ -125,7 +126,7 @@ class JaxGradients:
             return
         # The arrays are only borrowed, so the device must have read them before this method returns.
         leaves = _unflatten(self.structure.leaves, list(arrays), np.float32(scale))
-        grads = self.structure.grads.unflatten(jax.block_until_ready(leaves))
+        grads = self.structure.grads.unflatten([leaf.block_until_ready() for leaf in leaves])
         weights = [count for count, aux in zip(examples, auxes, strict=True) if aux is not None]
         columns = zip(*(aux for aux in auxes if aux is not None), strict=True)
         means = [_mean(column, weights) for column in columns]

@@ -33,8 +33,8 @@ from nodes.frameworks.state.trees import is_user_file
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import ParamserverError, UserError
 
-TOLERANCE = 1e-3
-"""The relative difference between two computations of a value that is put down to rounding."""
+TOLERANCE, HALF_TOLERANCE = 1e-3, 3e-2
+"""The relative difference between two results that is put down to rounding; also for 16 bits."""
 
 
 def prepare(
@@ -284,7 +284,7 @@ def _is_close(first: Any, second: Any) -> bool:
         return False
     if is_key(first) or not jnp.issubdtype(first.dtype, np.floating):
         return are_equal([first, second])
-    tolerance = max(TOLERANCE, 4 * float(jnp.finfo(first.dtype).eps))
+    tolerance = TOLERANCE if first.dtype.itemsize > 2 else HALF_TOLERANCE
     first, second = (np.nan_to_num(np.float32(one), posinf=0, neginf=0) for one in (first, second))
     return bool(np.abs(first - second).max(initial=0) <= tolerance * np.abs(first).max(initial=0))
 

@@ -64,12 +64,12 @@ class Params:
     def __init__(self, state: Variables) -> None:
         self._state = state
 
-    def leaves(self) -> dict[str, Any]:
-        """Return the arrays by name."""
+    def leaves(self, collection: str = "params") -> dict[str, Any]:
+        """Return the arrays by name, or those of another collection, such as "batch_stats"."""
         values = dict(self._state.items())
-        found = {name: one.params for name, one in values.items() if hasattr(one, "params")}
-        tree = values.get("params", next(iter(found.values())) if len(found) == 1 else found)
-        leaves = {name or "params": value_of(leaf) for name, leaf in named_leaves(tree).items()}
+        found = {k: getattr(v, collection) for k, v in values.items() if hasattr(v, collection)}
+        tree = values.get(collection, next(iter(found.values())) if len(found) == 1 else found)
+        leaves = {name or collection: value_of(leaf) for name, leaf in named_leaves(tree).items()}
         return {name: leaf for name, leaf in leaves.items() if JAX.is_tensor(leaf)}
 
 
@@ -124,7 +124,7 @@ class _Jax(Framework):
     def layout(self, tensor: Any) -> Layout:
         if not isinstance(tensor, jax.Array):
             return super().layout(tensor)
-        device = _WEAK if getattr(tensor, "weak_type", False) and not tensor.ndim else _ARRAY
+        device = _WEAK if getattr(tensor, "weak_type", False) else _ARRAY
         device, data = str(jax.random.key_impl(tensor)) if is_key(tensor) else device, _data(tensor)
         return Layout(data.dtype.name, list(data.shape), device, data.nbytes)
 
@@ -138,14 +138,17 @@ class _Jax(Framework):
         if layout.device == "numpy":
             return super().from_bytes(data, layout, into)
         values = super().from_bytes(data, layout)
-        array = jnp.asarray(values.item() if layout.device == _WEAK else values)
-        if layout.device not in (_ARRAY, _WEAK):
+        array = jnp.asarray(values)
+        if layout.device == _WEAK:  # which decides the type of a product with a narrower float
+            array = jnp.full(array.shape, values.dtype.type(0).item()).at[...].set(array)
+        elif layout.device != _ARRAY:
             array = jax.random.wrap_key_data(array, impl=layout.device)
         return jax.device_put(array, into.sharding) if getattr(into, "committed", 0) else array
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if isinstance(value, Params):
-            return "module", value.leaves()
+            statistics = value.leaves("batch_stats").items()
+            return "module", value.leaves() | {f"batch_stats.{k}": v for k, v in statistics}
         if is_mutable(value):
             return _capture_object(value)
         if isinstance(value, tuple | list | dict) or jax.tree_util.all_leaves([value]):
@@ -162,7 +165,7 @@ class _Jax(Framework):
             raise ValueError(f"only one of them has {min(differing)}")
         if kind == "pytree":
             leaves = named_leaves(into, None) | tree
-            return jax.tree.structure(into).unflatten(leaves.values())
+            return jax.tree.unflatten(jax.tree.structure(into), leaves.values())
         _restore_object(into, tree)
         return into
 

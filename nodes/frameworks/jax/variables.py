@@ -33,7 +33,9 @@ def fold_in(keys: Sequence[Any], seed: int) -> list[Any]:
 
 @jax.jit
 def _fold_in(keys: list[Any], words: Any) -> list[Any]:
-    fold = jax.vmap(lambda key: jax.random.fold_in(jax.random.fold_in(key, words[0]), words[1]))
+    fold: Any = jax.vmap(
+        lambda key: jax.random.fold_in(jax.random.fold_in(key, words[0]), words[1])
+    )
     return [fold(key.reshape(-1)).reshape(key.shape) for key in keys]
 
 

@@ -52,7 +52,9 @@ def _check(scope: ast.AST, loop: ast.For, filename: str) -> None:
     losses, accumulators = set[str](), set[str]()
     for node in _nodes(loop):
         match node:
-            case ast.Call(ast.Attribute(attr="backward"), [loss, *_]):
+            case ast.Call(ast.Attribute(attr="backward"), [loss, *_]) | (
+                ast.Call(ast.Attribute(attr="accumulate")) as loss  # also JAX's gradient
+            ):
                 losses |= _names(loss, ast.Load) & _names(loop, ast.Store) - _names(
                     loop.target, ast.Store
                 )
@@ -71,7 +73,7 @@ def _check(scope: ast.AST, loop: ast.For, filename: str) -> None:
             problem = (
                 f"{filename}:{use.lineno} reads `{name}`, which has only seen this worker's "
                 "microbatches: after the loop over the batch, use batch.loss, or batch.metrics for "
-                "what the loop has passed to run.log()"
+                "what the loop has passed to run.log(), or run.grads in JAX"
             )
             if name in losses:
                 raise UserError(problem)

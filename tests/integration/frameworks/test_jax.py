@@ -18,7 +18,7 @@ from safetensors.numpy import load_file
 jax, optax = pytest.importorskip("jax"), pytest.importorskip("optax")
 jnp = jax.numpy
 
-from nodes.frameworks.jax.state import JAX
+from nodes.frameworks.jax.state import JAX, Params
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import ScriptState, Snapshot, export_model
 from paramserver.errors import ParamserverError, UserError
@@ -120,6 +120,13 @@ def splits_its_own_key(run: JaxRun, model: Any, batch: Any) -> None:
         run.accumulate(*square(run.state.w, x))
 
 
+def keeps_its_own_gradient(run: JaxRun, model: Any, batch: Any) -> None:
+    for x in batch:
+        loss, grads = square(run.state.w, x)
+        run.accumulate(loss, grads)
+    run.state.w -= grads
+
+
 def body(function: Callable[[Any, Any, Any], object]) -> Callable[..., None]:
     def step(run: JaxRun, model: Any, batch: Any) -> None:
         for x in batch:
@@ -130,6 +137,7 @@ def body(function: Callable[[Any, Any, Any], object]) -> Callable[..., None]:
 
 WRONG = {
     "key depends on the microbatches": splits_its_own_key,
+    "reads `grads`": keeps_its_own_gradient,
     "run.state.w was changed": body(lambda run, _, x: setattr(run.state, "w", x[1])),
     "Module.w was changed": body(lambda _, model, x: model.w.set_raw_value(x[1])),
     "cannot combine .* Module.queue": body(lambda _, model, x: model.queue.set_raw_value(x[1])),
@@ -188,7 +196,8 @@ def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
             table=jnp.full(2, value),
         )
         state = ScriptState(JAX)
-        state.register([model])
+        state.register([model, Params(state.variables)])
+        state.variables.batch_stats = {"mean": jnp.zeros(2)}
         state.variables.train = TrainState(params, rest, tx)
         return state, lambda: model  # a local variable would be saved too
 
@@ -203,4 +212,8 @@ def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
         assert jax.typeof(own) == jax.typeof(other)
         assert np.all(own == other)
     export_model(tmp_path / "state", tmp_path / "model")
-    assert list(load_file(tmp_path / "model")) == ["inner.w"]
+    assert sorted(load_file(tmp_path / "model")) == [
+        "Module.inner.w",
+        "Params.batch_stats.mean",
+        "Params.w",
+    ]
