@@ -113,3 +113,10 @@ def new_script(group: LocalGroup | None = None) -> Iterator[None]:
             yield
     finally:
         script_of.cache_clear()
+
+
+def script_with(*sets: str) -> contextlib.AbstractContextManager[None]:
+    """Let a block run as the only worker of a run with these ``--set`` options."""
+    group = LocalGroup()
+    group.settings = load_script_config(sets, {})
+    return new_script(group)

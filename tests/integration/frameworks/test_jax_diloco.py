@@ -12,7 +12,7 @@ import optax
 
 import paramserver.jax
 from paramserver.errors import UserError
-from tests.harness.local_rounds import script_with
+from tests.harness.scripts import script_with
 
 HALVING = ("mode=diloco", "train.local_steps=2", "diloco.learning_rate=0.5", "diloco.momentum=0")
 BATCHES = [np.ones((2, 1), np.float32)] * 3

@@ -19,9 +19,8 @@ from torch.nn.functional import cross_entropy
 
 import paramserver.torch
 from tests.harness.gate import Gate
-from tests.harness.local_rounds import script_with
 from tests.harness.process import Running
-from tests.harness.scripts import PATIENCE, THREADS, outer_momenta, train
+from tests.harness.scripts import PATIENCE, THREADS, outer_momenta, script_with, train
 
 DILOCO = ("mode=diloco", "train.local_steps=6")
 
