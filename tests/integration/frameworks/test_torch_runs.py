@@ -98,7 +98,7 @@ def test_the_documented_example(tmp_path: Path) -> None:
     example = ROOT / "examples/pytorch_digits.py"
     for document in ("README.md", "docs/how-to/pytorch.md"):
         (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
-        assert diff.count("\n+") <= 12
+        assert diff.count("\n+") <= 5
         for part in diff.split(" ...\n"):
             assert re.sub(r"(?m)^(-.*\n|.)", "", part) in example.read_text()
     done = run("paramserver", "run", "--peers", "2", str(example), cwd=tmp_path, seconds=PATIENCE)

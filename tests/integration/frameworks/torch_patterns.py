@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -454,6 +455,21 @@ def two_phases(prepare: Any) -> Any:
 
 
 @pattern
+def endless_data_with_a_break_and_a_further_loop(prepare: Any) -> Any:
+    model, data = mlp(), loader()
+    optimizer = SGD(model.parameters(), 0.1, momentum=0.9)
+    run = prepare(model, optimizer)
+    for batch in run.steps(chain.from_iterable(repeat(data))):
+        optimizer.zero_grad()
+        for x, y in batch:
+            run.backward(cross_entropy(model(x), y))
+        optimizer.step()
+        if run.step == 7:
+            break
+    return fit(run, model, optimizer, data, epochs=1)
+
+
+@pattern
 def gradual_unfreezing(prepare: Any) -> Any:
     model, data = mlp(), loader()
     model[0].requires_grad_(False)
@@ -732,10 +748,11 @@ def faulty_hardware(prepare: Any) -> Any:
 def drift(prepare: Any) -> Any:
     model, optimizer = scalar()
     run = prepare(model, optimizer)
-    for _ in run.steps(120):
-        for x in run.split(torch.ones(4)):
-            run.backward((model["w"] * x).mean())
-        model["w"].data.fill_(os.getpid())
+    for _ in run.epochs(1):  # the comparison after the last epoch is never skipped to save time
+        for batch in run.steps([torch.ones(4)] * 3):
+            for x in batch:
+                run.backward((model["w"] * x).mean())
+            model["w"].data.fill_(os.getpid())
 
 
 OTHERS: dict[str, Pattern] = {
