@@ -1,6 +1,7 @@
 """A user's script that fits a linear model. Files in its directory make it slow or faulty.
 
-``slow`` delays each microbatch from step 5 on. ``start`` holds every worker before it joins, and
+``slow`` delays each microbatch from step 5 on, and more with every step, so that the run outlasts the
+disturbances of a test even on a busy machine. ``start`` holds every worker before it joins, and
 ``finish`` holds the main worker after the loop. While ``bug`` exists, step 20 raises. Each main worker
 that passes the loop adds its PID to ``passed``, and each worker that sets up adds its hash of a string
 and its first random number to ``set_up``. The main worker of each epoch adds its PID to ``main``.
@@ -73,7 +74,7 @@ def main() -> None:
                 run.backward(float(np.mean(errors**2)), errors @ x[rows] / len(rows))
                 run.log(error=float(np.mean(np.abs(errors))))
                 if run.step >= 5 and Path("slow").exists():
-                    time.sleep(0.1)
+                    time.sleep(run.step / 250)
                 if run.step == 20 and Path("bug").exists():
                     raise ValueError(f"bad batch in process {os.getpid()}")
                 if options.mistake == "log":

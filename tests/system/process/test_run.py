@@ -79,6 +79,8 @@ def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> Non
     assert (code, result["steps"]) == (0, regression.EPOCHS * STEPS_PER_EPOCH), running.stderr
     assert "; resuming from" in running.stderr
     assert running.stderr.count("loading from code") == 1
+    assert events(home, "epoch")[-1]["epoch"] == regression.EPOCHS
+    assert events(home, "validation")[-1]["metrics"].keys() == {"val_norm"}
     assert (home / "weights.npy").read_bytes() == alone(home)
 
 
