@@ -34,7 +34,7 @@ REQUEST_BYTES = 1024
 """The memory that a stored request is assumed to take beside its body."""
 
 
-class Summand(NamedTuple):
+class ChunkSum(NamedTuple):
     """A sum, which is None for zeros. If it has a ``body``, its values are in that request body."""
 
     values: Values | None
@@ -50,7 +50,7 @@ class Addition(NamedTuple):
     """Stores the sum of one or two ``operands`` in ``out``. The caller releases them afterwards."""
 
     out: Values
-    operands: tuple[Summand, ...]
+    operands: tuple[ChunkSum, ...]
 
     def run(self) -> None:
         """Do the arithmetic; any thread may call this. NaN and infinity pass through."""
@@ -81,11 +81,11 @@ class ReducedChunk:
 
     size: int
     parts: int = 0
-    sums: dict[int, tuple[Span, Summand]] = field(default_factory=dict)
+    sums: dict[int, tuple[Span, ChunkSum]] = field(default_factory=dict)
     members: set[int] | None = None
     notes: dict[int, bytes] = field(default_factory=dict)
-    restored: dict[int, Summand] = field(default_factory=dict)
-    total: Summand | None = None
+    restored: dict[int, ChunkSum] = field(default_factory=dict)
+    total: ChunkSum | None = None
     additions: list[Addition] = field(default_factory=list)
     adding: bool = False
     memory: int = 0
@@ -99,7 +99,7 @@ class ReducedChunk:
         """Return True if all parts of a subtree have arrived."""
         return any(s.start <= span.start and span.stop <= s.stop for s, _ in self.sums.values())
 
-    def add(self, span: Span, new: Summand, spare: Values | None, *, may_borrow: bool) -> None:
+    def add(self, span: Span, new: ChunkSum, spare: Values | None, *, may_borrow: bool) -> None:
         """Store the sum of a subtree that is not covered, in place of any sums of parts of it.
 
         A sum is only ever added to its sibling in the reduction tree, which fixes the order of the
@@ -120,21 +120,21 @@ class ReducedChunk:
         keeps_body = may_borrow and len(span) < self.parts
         self.sums[span.start] = span, new if keeps_body else self.own(new, spare)
 
-    def _combine(self, left: Summand, right: Summand, spare: Values | None) -> Summand:
+    def _combine(self, left: ChunkSum, right: ChunkSum, spare: Values | None) -> ChunkSum:
         if left.values is None or right.values is None:
             return right if left.values is None else left
         if spare is None:
-            return Summand(np.concatenate((left.values, right.values)))
+            return ChunkSum(np.concatenate((left.values, right.values)))
         out = left.values if left.body is None else right.values if right.body is None else spare
         self.additions.append(Addition(out, (left, right)))
-        return Summand(out)
+        return ChunkSum(out)
 
-    def own(self, term: Summand, spare: Values | None) -> Summand:
+    def own(self, term: ChunkSum, spare: Values | None) -> ChunkSum:
         """Return ``term``, or its copy in ``spare`` if it is in a request body."""
         if term.body is None or spare is None:
             return term
         self.additions.append(Addition(spare, (term,)))
-        return Summand(spare)
+        return ChunkSum(spare)
 
     def close(self) -> bool:
         """Close the chunk if that is possible now; return True if it was."""
@@ -148,7 +148,7 @@ class ReducedChunk:
             self.total = self.sums[0][1]
             if not self.size:
                 notes = np.frombuffer(frame(self.notes[rank] for rank in members), np.uint8)
-                self.total = self._combine(self.total, Summand(notes), None)
+                self.total = self._combine(self.total, ChunkSum(notes), None)
         else:
             return False
         self.clear()
@@ -208,7 +208,7 @@ class Reduction:
         self._chunks[key] = chunk
         return chunk
 
-    def contribute(self, chunk: ReducedChunk, span: Span, parts: int, term: Summand) -> None:
+    def contribute(self, chunk: ReducedChunk, span: Span, parts: int, term: ChunkSum) -> None:
         """Add a subtree's sum to an open chunk, unless it is a duplicate.
 
         Raises:
@@ -224,7 +224,7 @@ class Reduction:
                 term.body.acquire()
             chunk.add(span, term, spare, may_borrow=may_borrow)
 
-    def restore(self, chunk: ReducedChunk, rank: int, total: Summand) -> None:
+    def restore(self, chunk: ReducedChunk, rank: int, total: ChunkSum) -> None:
         """Record the total that a worker holds. The caller then checks that worker in."""
         spare = self._spare(chunk)
         if total.body is not None:

@@ -16,9 +16,9 @@ from paramserver.rpc import HandlerResult, Request, Response, handles, size_clas
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.reducer.chunks import (
     Addition,
+    ChunkSum,
     ReducedChunk,
     Reduction,
-    Summand,
     check_gathered,
 )
 from paramserver.shard.reducer.messages import (
@@ -85,22 +85,22 @@ class Reducer:
             raise Moved(f"{self._me.name} has other chains for table {ref.table!r:.200}")
         return served.reduction
 
-    def _term(self, request: Request[Contribute | RestoreTotal]) -> Summand:
+    def _term(self, request: Request[Contribute | RestoreTotal]) -> ChunkSum:
         """Return a request's body, which the caller must release."""
         body, size = request.body, request.message.chunk.size
         if not body:
-            return Summand(None)
+            return ChunkSum(None)
         codec = request.message.chunk.codec
         # A restored total is not decoded and encoded again, so that all workers get the same bytes.
         if not size or (codec and isinstance(request.message, RestoreTotal)):
-            return Summand(np.frombuffer(bytes(body), np.uint8))
+            return ChunkSum(np.frombuffer(bytes(body), np.uint8))
         if codec:
             decompress(codec, body, values := np.empty(size, np.float32))
-            return Summand(values)
+            return ChunkSum(values)
         if len(body) != 4 * size:
             raise BadMessage(f"the body has {len(body)} bytes, expected {4 * size}")
         held = HeldBody(self._bodies, size_class(len(body)), request.keep().release)
-        return Summand(np.frombuffer(body, np.float32), held)
+        return ChunkSum(np.frombuffer(body, np.float32), held)
 
     @handles(Contribute)
     def _contribute(self, request: Request[Contribute]) -> Response:
@@ -213,7 +213,7 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
     if (values := chunk.total.values) is None:
         return Response(ChunkTotal(0))
     if message.chunk.codec and values.dtype == np.float32:  # only the first reply encodes it
-        chunk.total = Summand(values := compress_total(message.chunk.codec, values))
+        chunk.total = ChunkSum(values := compress_total(message.chunk.codec, values))
     check_gathered(values.nbytes)
     if values.nbytes == message.room:
         return Response(ChunkTotal(values.nbytes), [values.data.cast("B")])

@@ -10,7 +10,7 @@ import pytest
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
-from paramserver.shard.reducer.chunks import ReducedChunk, Reduction, Summand
+from paramserver.shard.reducer.chunks import ChunkSum, ReducedChunk, Reduction
 from paramserver.shard.reducer.messages import ChunkRef
 
 REF = ChunkRef("run/model", 1, 7, 0, 1, 1)
@@ -23,11 +23,11 @@ class Harness:
         self.bodies, self.reduction = HeldBodies(held_bytes), Reduction(1 << 20)
         self.chunk: ReducedChunk = self.reduction.chunk(REF, 0) or pytest.fail("no chunk")
 
-    def term(self, value: float | None) -> Summand:
+    def term(self, value: float | None) -> ChunkSum:
         if value is None:
-            return Summand(None)
+            return ChunkSum(None)
         values = np.array([value], np.float32)
-        return Summand(values, HeldBody(self.bodies, 4, partial(values.fill, np.nan)))
+        return ChunkSum(values, HeldBody(self.bodies, 4, partial(values.fill, np.nan)))
 
     def contribute(self, start: int, stop: int, value: float | None) -> None:
         self.reduction.contribute(self.chunk, Span(start, stop), 4, term := self.term(value))
@@ -73,7 +73,7 @@ def test_inconsistent_and_excessive_requests_are_rejected() -> None:
     harness = Harness()
     harness.contribute(0, 1, 1.0)
     with pytest.raises(BadMessage, match="4 parts"):
-        harness.reduction.contribute(harness.chunk, Span(0, 2), 2, Summand(None))
+        harness.reduction.contribute(harness.chunk, Span(0, 2), 2, ChunkSum(None))
     with pytest.raises(BadMessage, match="2 elements"):
         harness.reduction.chunk(REF._replace(size=2), 8)
     with pytest.raises(OutOfMemory, match="shard_memory"):

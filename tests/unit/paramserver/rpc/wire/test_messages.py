@@ -13,6 +13,7 @@ from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.codec import pack
 from paramserver.rpc.wire.messages import Failure, Hello, Welcome
 from paramserver.rpc.wire.registry import FAILURE, decode, encode, message
+from paramserver.scheduler.messages import CheckIn
 from paramserver.shard.messages import Pull, PullReply
 
 for path in sorted(INSTALL_ROOT.glob("[pn]*/**/messages.py")):
@@ -93,13 +94,15 @@ def test_an_unknown_kind_is_rejected() -> None:
 def test_every_message_is_a_reply_or_declares_its_replies() -> None:
     """A reply of an undeclared kind closes the connection: see `message`.
 
-    The events that only a run's history has are neither: no peer sends them as requests.
+    The events that only a run's history has are neither: no peer sends them as requests. Nor is
+    `CheckIn`, which travels in the body of another message.
     """
     ours = {
         kind: known
         for kind, known in registry._KINDS.items()
         if known.cls.__module__.startswith("paramserver.")
         and known.cls.__module__ != "paramserver.scheduler.machine.events"
+        and known.cls is not CheckIn
         and kind >= TRANSPORT_KINDS
     }
     answers = {FAILURE}
