@@ -152,7 +152,7 @@ def results_for(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> di
         }
     if isinstance(work, TrainRange):
         stop = min(work.start + work.batch_size, work.stop)
-        return {"ranges": [(work.assignment, stop, stop - work.start, sums, None, None)]}
+        return {"ranges": [(work.assignment, stop, stop - work.start, sums)]}
     if isinstance(work, Evaluate):
         return {"evaluated": [(work.assignment, work.stop - work.start, sums, None)]}
     return {}

@@ -274,7 +274,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     calibrated = report.speed is not None and report.progress is None
     pushed = report.ranges and run.spec.diloco is None  # DiLoCo reports them a round late
     if report.initialized or calibrated or pushed or report.evaluated:
-        range_pushes = sum(-(-examples // run.stride) for _, _, examples, *_ in report.ranges)
+        range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
     if calibrated:
         assignment.postpone_calibration(worker, now)

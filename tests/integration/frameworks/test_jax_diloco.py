@@ -1,14 +1,12 @@
-"""DiLoCo finds and replaces the parameters of a JAX script, wherever the script keeps them."""
+"""DiLoCo finds and replaces the parameters of a JAX script in ``run.state``."""
 
 # ruff: noqa: E402
 import pytest
 
 jax = pytest.importorskip("jax")
-nnx = pytest.importorskip("flax.nnx")
 
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 import paramserver.jax
 from paramserver.errors import UserError
@@ -29,18 +27,6 @@ def test_a_round_changes_the_parameters_but_not_the_other_state(dtype: type) -> 
             run.state.count += 1
     (weights,) = run.state.params["w"]
     assert (weights.tolist(), weights.dtype, run.state.count) == ([-1.5, -1.5], dtype, 3)
-
-
-def test_a_round_changes_an_nnx_module_in_place() -> None:
-    model = nnx.Linear(1, 1, rngs=nnx.Rngs(0))
-    optimizer = nnx.Optimizer(model, optax.sgd(1.0), wrt=nnx.Param)
-    with script_with(*HALVING):
-        run = paramserver.jax.prepare(model, optimizer)
-        for batch in run.steps(BATCHES):
-            for x in batch:
-                run.accumulate(*nnx.value_and_grad(lambda m, x: m(x).mean())(model, x))
-            optimizer.update(model, run.grads)
-    assert (model.bias[...].tolist(), optimizer.step[...]) == ([-1.5], 3)
 
 
 def test_parameters_under_another_name_are_refused() -> None:

@@ -292,9 +292,7 @@ def test_tasks_longer_than_the_timeout_eventually_finish() -> None:
                 apply_event(run, report(who), now)
             work = request_work(run, who, now)
             if isinstance(work, TrainRange) and now - begun.setdefault(who, (now, work))[0] > 15.0:
-                apply_event(
-                    run, report(who, ranges=[(work.assignment, 16, 16, SUMS, None, None)]), now
-                )
+                apply_event(run, report(who, ranges=[(work.assignment, 16, 16, SUMS)]), now)
         for who in reassign(run, now):
             run.confirm_eviction(who, -1)
     assert run.statistics.examples == 16

@@ -114,7 +114,7 @@ def test_assignment_is_reassigned_only_after_fencing() -> None:
     assert other.start == 16
     run.confirm_eviction(A, 0)
     assert run.statistics.repeated_examples == 16
-    apply_event(run, report(B, ranges=[(other.assignment, 32, 16, SUMS, None, None)]), 0.0)
+    apply_event(run, report(B, ranges=[(other.assignment, 32, 16, SUMS)]), 0.0)
     again = request_work(run, B, 0.0)
     assert isinstance(again, TrainRange)
     assert (again.start, again.stop) == (0, 16)
@@ -141,7 +141,7 @@ def test_ssp_bound_considers_only_assignment_holders() -> None:
     run.evict(B, "gone", 0.0)
     assert request_pull(run, A, 2, 0.0) == 0
     assert request_pull(run, A, 3, 0.0) is None, "its own iterations count too"
-    apply_event(run, report(A, ranges=[(fast.assignment, 16, 16, SUMS, None, None)]), 0.0)
+    apply_event(run, report(A, ranges=[(fast.assignment, 16, 16, SUMS)]), 0.0)
     assert request_pull(run, A, 3, 0.0) == 3, "without an assignment there is nothing to wait for"
     assert run.statistics.staleness.max == 2
 
@@ -243,9 +243,7 @@ def test_duplicate_report_counts_once() -> None:
     start_run(run, A)
     work = request_work(run, A, 0.0)
     assert isinstance(work, TrainRange)
-    fields = report(
-        A, ranges=[(work.assignment, 16, 16, SUMS, None, None)], pushes=(1, 0, 0), repeated=3
-    )
+    fields = report(A, ranges=[(work.assignment, 16, 16, SUMS)], pushes=(1, 0, 0), repeated=3)
     apply_event(run, fields, 0.0)
     apply_event(run, fields, 0.0)
     assert (run.statistics.pushes, run.statistics.repeated_examples, run.statistics.examples) == (
@@ -262,7 +260,7 @@ def test_graceful_stop_finishes_work_in_progress() -> None:
     assert isinstance(work, TrainRange)
     run.stop("Ctrl-C", 0.0)
     assert not run.finished
-    apply_event(run, report(A, ranges=[(work.assignment, 16, 16, SUMS, None, None)]), 0.0)
+    apply_event(run, report(A, ranges=[(work.assignment, 16, 16, SUMS)]), 0.0)
     assert request_work(run, A, 0.0) == Finished("stopped", None)
 
 
@@ -382,7 +380,7 @@ def test_pull_permit_carries_the_newest_chain_version() -> None:
     assert isinstance(assignment, TrainRange)
     apply_event(
         run,
-        report(A, ranges=[(assignment.assignment, 16, 16, SUMS, None, None)], chain_version=7),
+        report(A, ranges=[(assignment.assignment, 16, 16, SUMS)], chain_version=7),
         0.0,
     )
     apply_event(run, report(B, chain_version=3), 0.0)
