@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -53,13 +54,17 @@ def run(
         config = load_script_config(given.set_ or (), flags, None if auto else checkpoint)
         given.check_shards(config)
 
+        on_terminal = os.isatty(1) and os.isatty(2)
+
         def show(line: Line) -> None:
             """Print a line of the script's output to the stream that the script wrote it to.
 
-            With ``--json``, all lines go to stderr, because stdout is reserved for the result.
+            With ``--json``, all lines go to stderr, because stdout is reserved for the result. On a
+            terminal, they go through `echo`, so that they neither overwrite a progress bar nor get
+            erased with it.
             """
             to_stdout = line.stream == "stdout" and not given.json_
-            if to_stdout or given.progress is ProgressMode.NONE:
+            if (to_stdout and not on_terminal) or given.progress is ProgressMode.NONE:
                 with contextlib.suppress(OSError, ValueError):
                     file = sys.stdout if to_stdout else sys.stderr
                     print(escape_controls(line.text), file=file, flush=True)

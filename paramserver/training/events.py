@@ -86,7 +86,8 @@ def with_validation(epoch: EpochEnd, validation: ValidationEnd) -> EpochEnd:
     """
     if validation["epoch"] != epoch["epoch"] or "val_loss" in epoch["metrics"]:
         return epoch
-    added = {f"val_{name}": value for name, value in validation["metrics"].items()}
+    metrics = validation["metrics"].items()  # a script may have added the prefix itself
+    added = {f"val_{name.removeprefix('val_')}": value for name, value in metrics}
     return {**epoch, "metrics": epoch["metrics"] | added}
 
 
