@@ -119,11 +119,11 @@ class OptimizerRunner:
             update may then set `Update.bounded`, which makes it faster.
 
         Raises:
-            KernelError: An array or a `spec` does not fit the optimizer; nothing was modified.
+            KernelError: An array does not fit the optimizer; nothing was modified.
             HostOutOfMemory: The state cannot be backed up; nothing was modified.
             NotFinite: A result is NaN or infinite. All state is restored; each `out` is undefined.
         """
-        total, safe, check_due = 0, True, self._has_weight_decay
+        total, safe, check_due = 0, self._safe_constants, self._has_weight_decay
         for update in updates:
             size = update.weights.size
             for array in (update.weights, update.out, update.gradient, *update.state):
@@ -137,14 +137,6 @@ class OptimizerRunner:
             if len(update.state) != self._states or update.step < 1 or has_extras:
                 self._check(update)
             total += size
-            if (spec := update.spec) is None:
-                safe = safe and self._safe_constants
-            else:
-                if (spec.name, spec.l1) != (self.spec.name, self.spec.l1):
-                    raise KernelError(f"an update cannot change the name or l1 of {self.spec}")
-                # With its own hyperparameters, an update also has its own step numbers, which may never
-                # be a multiple of the interval. So its results are always checked.
-                safe, check_due = safe and _has_safe_constants(spec), True
             safe = (
                 safe
                 and update.bounded

@@ -17,7 +17,7 @@ from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
 from paramserver.cluster import TableEntry
-from paramserver.config import MAX_UNUSED_RANGES, Groups, Ranges, Rows, global_norm, overlapping
+from paramserver.config import Rows, global_norm
 from paramserver.errors import DeadlineExceeded
 from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
@@ -40,7 +40,6 @@ class PartialSum(NamedTuple):
         encoded: The compressed sum, which is sent instead of ``values`` if the table has compression.
         weight: The sum of the microbatches' weights, added in the same order. None means
             ``examples``.
-        unused: The trainable elements for which none of the microbatches has a gradient.
         rows: The summed row gradients for each sparse table, added in the same order.
     """
 
@@ -48,7 +47,6 @@ class PartialSum(NamedTuple):
     examples: int
     values: Floats
     weight: float | None = None
-    unused: Ranges = ()
     rows: Rows = ()
     encoded: Encoded | None = None
 
@@ -104,7 +102,6 @@ class StepPush:
         into: PulledTable | None = None,
         early: bool = False,
         learning_rate: float | None = None,
-        groups: Groups = (),
         rows_checked: bool = False,
     ) -> None:
         self._router = router
@@ -117,8 +114,8 @@ class StepPush:
             step,
             microbatches,
             [
-                Subtree(span.start, span.stop, examples, weight, unused)
-                for span, examples, _, weight, unused, *_ in self._sums
+                Subtree(span.start, span.stop, examples, weight)
+                for span, examples, _, weight, *_ in self._sums
             ],
             slices=[],
             wait=LONG_POLL_FRACTION * router.timeout,
@@ -126,12 +123,10 @@ class StepPush:
             return_weights=self._into is not None,
             measure=spec.optimizer.clip_norm is not None,
             learning_rate=learning_rate,
-            groups=groups,
             rows_checked=rows_checked,
             encoded=any(partial.encoded is not None for partial in sums),
         )
         self._rows = [RowPayload(table, s.rows, spec.slices) for s in self._sums if s.rows]
-        self._has_unused = any(partial.unused for partial in sums)
         self._bounded = False
         self._open: set[int] = set()
         self._provisional: dict[int, int] = {}  # chain versions of replies that preceded the commit
@@ -227,7 +222,7 @@ class StepPush:
         body = [body_for(call, partial.encoded or partial.values) for partial in self._sums]
         rows: list[list[memoryview]] = []
         if self._delivered.issuperset(refs):
-            message, body = replace(message, subtrees=[], groups=(), staged=0), []
+            message, body = replace(message, subtrees=[], staged=0), []
         elif self._rows:
             counts, rows = map(
                 list, zip(*(payload.of(group) for payload in self._rows), strict=True)
@@ -236,10 +231,6 @@ class StepPush:
             message = replace(message, subtrees=subtrees)
         size = max([sum(map(len, own)) for own in rows], default=0) + len(body[0]) if body else 0
         count = max(MAX_SUMS_BYTES // max(size, 1), 1) if body else 0
-        if body and (message.groups or self._has_unused):
-            message = _restricted(message, group.start, group.stop)
-            ranges = max(len(subtree.unused) for subtree in message.subtrees)
-            count = min(count, max(MAX_UNUSED_RANGES // max(ranges, 1), 1))
         if message.staged:
             body = []
         if len(body) > count:
@@ -264,12 +255,3 @@ class StepPush:
 def body_for(call: GroupCall, gradient: Floats | Encoded) -> memoryview:
     """Return the bytes of ``gradient`` that belong to the slices that ``call`` addresses."""
     return gradient.of(call.group.indices) if isinstance(gradient, Encoded) else call.part(gradient)
-
-
-def _restricted(message: PushSums, start: int, stop: int) -> PushSums:
-    """Return a copy of a push for the primary that holds the elements ``[start, stop)``.
-
-    The copy keeps only the parameter groups and unused ranges that overlap these elements.
-    """
-    subtrees = [s._replace(unused=overlapping(s.unused, start, stop)) for s in message.subtrees]
-    return replace(message, subtrees=subtrees, groups=overlapping(message.groups, start, stop))

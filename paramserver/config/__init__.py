@@ -81,23 +81,6 @@ if TYPE_CHECKING:
         reject_credentials,
     )
     from paramserver.config.spec.clipping import clip_factor, global_norm
-    from paramserver.config.spec.groups import (
-        MAX_UNUSED_RANGES,
-        MAX_WEIGHT,
-        BoundedGroups,
-        BoundedRanges,
-        Groups,
-        ParameterGroup,
-        Ranges,
-        check_groups,
-        check_unused,
-        complement,
-        first_difference,
-        intersection,
-        local_groups,
-        local_ranges,
-        overlapping,
-    )
     from paramserver.config.spec.models import FrozenModel, format_spec_error
     from paramserver.config.spec.rates import (
         MAX_RATE,
@@ -140,6 +123,7 @@ if TYPE_CHECKING:
         MAX_LOCAL_STEPS,
         MAX_METRICS,
         MAX_STEPS_PER_CALL,
+        MAX_WEIGHT,
         OVERFLOW_LOSS,
         RECIPE_TASK,
         SCRIPT_TASK,

@@ -169,8 +169,7 @@ class MicrobatchDone(NamedTuple):
     """The metrics that a worker reports for one microbatch of a BSP step.
 
     `sums` has the sum of each metric. The mean is that sum divided by `weight`, or by `examples` if
-    `weight` is None. If the worker sends parameter groups, `learning_rate` is the rate of the first
-    group.
+    `weight` is None.
     """
 
     step: int
@@ -178,7 +177,6 @@ class MicrobatchDone(NamedTuple):
     examples: int
     sums: Sums
     weight: Weight | None = None
-    learning_rate: RateValue | None = None
 
 
 class StepProgress(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.base import PeerId
-from paramserver.config import MAX_SPARSE_TABLES, BoundedGroups, BoundedRanges, RateValue
+from paramserver.config import MAX_SPARSE_TABLES, RateValue
 from paramserver.rpc import MAX_NAME, Count, RequestMessage, Seconds, message
 
 FLOAT32_MAX = 3.4028234663852886e38
@@ -90,7 +90,6 @@ class Subtree(NamedTuple):
     stop: Count
     examples: Count
     weight: Magnitude | None = None
-    unused: BoundedRanges = ()
     rows: RowCounts = ()
 
 
@@ -296,8 +295,6 @@ class PushSums(RequestMessage[PushSumsReply]):
             the norm itself.
         norm: The norm of the step's summed gradient, from the squares of all slices.
         learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
-        groups: If given, they replace the table's hyperparameters and ``learning_rate``. They cover
-            at least the trainable part of ``slices``, and are the same in all pushes of a step.
         rows_checked: True if the rows were pulled with `PullRows.in_step`, which checked that they
             fit. The shard then accepts them even if it is full.
         encoded: True if the dense sums are compressed with the table's codec.
@@ -322,7 +319,6 @@ class PushSums(RequestMessage[PushSumsReply]):
     measure: bool = False
     norm: Magnitude | None = None
     learning_rate: RateValue | None = None
-    groups: BoundedGroups = ()
     rows_checked: bool = False
     encoded: bool = False
     staged: Count = 0

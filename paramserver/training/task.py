@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from paramserver.base import Floats, Span
-from paramserver.config import Ids, ParameterGroup, RunSpec
+from paramserver.config import Ids, RunSpec
 from paramserver.scheduler import Split
 from paramserver_kernels.codec import CodecRunner
 
@@ -112,13 +112,9 @@ class StepResult:
         weight: The count of the items that the gradient and ``sums`` are summed over, such as the
             number of tokens; may be 0. None means ``examples``. A step's gradient is divided by its
             summed weight.
-        unused: Ascending ranges ``(start, stop)`` of trainable elements that got no gradient, and are
-            zero in the output. The optimizer skips those that no microbatch of the step used.
-        groups: The step's hyperparameters, the same in all its microbatches. Empty means the table's
-            optimizer and schedule.
         rows: The gradient of each sparse table that has one, by name, summed like the dense gradient.
 
-    In training, ``weight``, ``unused`` and ``groups`` require BSP with an optimizer on the shards.
+    In training, ``weight`` requires BSP with an optimizer on the shards.
     """
 
     examples: int
@@ -126,8 +122,6 @@ class StepResult:
     finite: bool = True
     measured: bytes = b""
     weight: float | None = None
-    unused: tuple[tuple[int, int], ...] = ()
-    groups: tuple[ParameterGroup, ...] = ()
     rows: Mapping[str, RowGradient] = field(default_factory=dict)
 
     def __add__(self, other: StepResult) -> StepResult:

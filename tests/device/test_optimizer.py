@@ -98,32 +98,6 @@ def test_optimizer_matches_published_formula(
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-@pytest.mark.parametrize("below", [0, 1 << 40], ids=["kernel", "reference"])
-def test_update_overrides_the_hyperparameters(
-    engine: Engine, name: str, below: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (below,) * 3)
-    own = OptimizerSpec(name)
-    specs = [OptimizerSpec(name, 0.5, 0.6, 0.7, 0.8, 1e-3, 0.1), None, OptimizerSpec(name, 0.1)]
-
-    def update_with(spec: OptimizerSpec | None) -> Update:
-        state = tuple(np.abs(normal(i, 1001)) for i in range(state_count(name)))
-        weights, out = normal(2, 1001), np.empty(1001, np.float32)
-        return Update(weights, out, state, normal(3, 1001), 0.3, RATE, 5, spec=spec)
-
-    runner, updates = OptimizerRunner(engine, own), [update_with(spec) for spec in specs]
-    runner.apply(updates)
-    for spec, update in zip(specs, updates, strict=True):
-        ReferenceOptimizer(spec or own).apply(expected := update_with(None))
-        found, wanted = ([one.out, *one.state, one.gradient] for one in (update, expected))
-        np.testing.assert_allclose(
-            found, wanted, rtol=0 if runner.reference_matches_kernel else 1e-5
-        )
-    with pytest.raises(KernelError, match="cannot change the name or l1"):
-        runner.apply([update_with(OptimizerSpec(name, l1=0.1))])
-
-
-@pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(("weight_decay", "l1"), PENALTIES)
 def test_kernel_and_reference_are_bit_identical(
     opencl: OpenCLEngine, name: str, weight_decay: float, l1: float, monkeypatch: pytest.MonkeyPatch

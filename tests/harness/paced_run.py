@@ -90,7 +90,6 @@ class Shards:
         into: Weights | None,
         early: bool,
         learning_rate: float | None,
-        groups: object,
         overlapped: None,
     ) -> StepOutcome:
         now = virtual_loop().time

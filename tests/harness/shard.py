@@ -16,7 +16,6 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.client.steps import PartialSum
-from paramserver.config.spec.groups import Groups
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.errors import OutOfMemory, ParamserverError
@@ -191,7 +190,6 @@ class FakeShard:
         sums: Sequence[PartialSum],
         microbatches: int | None = None,
         slices: list[Slice] | None = None,
-        groups: Groups = (),
         encoded: memoryview | None = None,
         worker: PeerId = A,
         **fields: Any,
@@ -207,12 +205,11 @@ class FakeShard:
             step,
             microbatches or self.table.spec.microbatches,
             [
-                Subtree(s.microbatches.start, s.microbatches.stop, s.examples, s.weight, s.unused)
+                Subtree(s.microbatches.start, s.microbatches.stop, s.examples, s.weight)
                 for s in sums
             ],
             [SliceRef(slice_.index, 7) for slice_ in to],
             wait=1.0,
-            groups=groups,
             **fields,
         )
         values = np.concatenate([partial.values for partial in sums])

@@ -22,7 +22,6 @@ OVERLAP_PATHS = {
 }
 REPLAY_PATHS = {
     "steps replayed with clipping",
-    "steps replayed with groups",
     "steps forwarded by a backup",
     "mismatched steps",
     "pulls from a backup",

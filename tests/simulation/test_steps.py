@@ -19,7 +19,6 @@ from paramserver.client.results import PulledTable
 from paramserver.client.routing import Router
 from paramserver.client.steps import PartialSum, StepOutcome
 from paramserver.cluster.messages import CreateTable
-from paramserver.config.spec.groups import ParameterGroup
 from paramserver.config.spec.reduction import subtrees
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
@@ -233,32 +232,6 @@ def test_sums_that_exceed_a_frame_are_split(
 
     monkeypatch.setattr("paramserver.client.steps.MAX_SUMS_BYTES", 1)
     assert simulate(train, optimizer) == undisturbed(optimizer, 2)
-
-
-def test_shard_gets_only_its_groups_and_a_bounded_number_of_unused_ranges(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    starts = range(0, SIZE, 1024)  # of the slices
-    groups = tuple(ParameterGroup(at, at + 1024, 1, 0.5, 0, 0, 0, 0, 0, 1.0) for at in starts)
-    unused = tuple((at + 1, at + 9) for at in starts)
-
-    async def train(rig: Rig) -> None:
-        buffer, zeros = await rig.weights(0), np.zeros(SIZE, np.float32)
-        sums = [PartialSum(Span(i, i + 1), 1, zeros, None, unused) for i in range(2)]
-        await rig.client().push_sums(
-            sums, step=0, microbatches=2, into=buffer, early=False, groups=groups
-        )
-        factors = np.full((len(starts), 1024), 0.5, np.float32)
-        factors[:, 1:9] = 1
-        assert (buffer.weights == INITIAL * factors.ravel()).all()
-        assert len(rig.pushes) >= 6
-        for push in rig.pushes:
-            (subtree,) = push.subtrees
-            assert push.groups == tuple(groups[index] for index, _ in push.slices)
-            assert subtree.unused == tuple(unused[index] for index, _ in push.slices)
-
-    monkeypatch.setattr("paramserver.client.steps.MAX_UNUSED_RANGES", 1)
-    simulate(train, Optimizer())
 
 
 def test_only_an_early_reply_shows_an_uncommitted_step() -> None:

@@ -66,8 +66,6 @@ class Update:
         momentum: Overrides the optimizer's momentum for this step; below 1.
         addend: Added to the gradient before scaling, in the same pass; not modified. The result is
             bit-identical to that for ``gradient + addend``.
-        spec: Overrides the optimizer's hyperparameters for this step. Its name and `l1` must be the
-            optimizer's, because they are compiled into the kernel.
         old_state: If given, the state is read from these arrays, which are not modified, and `state`
             only receives the new state.
     """
@@ -82,7 +80,6 @@ class Update:
     bounded: bool = False
     momentum: float | None = None
     addend: np.ndarray | None = None
-    spec: OptimizerSpec | None = None
     old_state: tuple[np.ndarray, ...] = ()
 
 
@@ -146,7 +143,6 @@ class CoefficientCache:
 
     def __init__(self, spec: OptimizerSpec) -> None:
         self._spec = spec
-        self._override: OptimizerSpec | None = None
         self._depends_on_step = spec.name in ("adam", "adamw")
         self._scale = self._rate = np.nan
         self._momentum: float | None = None
@@ -161,32 +157,21 @@ class CoefficientCache:
         """True if the most recent coefficients are all finite."""
 
     def __call__(
-        self,
-        scale: float,
-        rate: float,
-        step: int,
-        momentum: float | None,
-        spec: OptimizerSpec | None = None,
+        self, scale: float, rate: float, step: int, momentum: float | None
     ) -> Coefficients:
-        """Return the `coefficients` of one optimizer step, recomputing them only if necessary.
-
-        If `spec` is given, it replaces the optimizer's hyperparameters for this step.
-        """
+        """Return the `coefficients` of one optimizer step, recomputing them only if necessary."""
         if (
             rate != self._rate
             or scale != self._scale
             or momentum != self._momentum
-            or spec is not self._override
             or (self._depends_on_step and step != self._step)
         ):
             self._scale, self._rate, self._step, self._momentum = scale, rate, step, momentum
-            self._override = spec
             last = self._last = self._quiet.run(
-                coefficients, spec or self._spec, scale, rate, step, momentum
+                coefficients, self._spec, scale, rate, step, momentum
             )
             changing = math.isfinite(last.scale) and math.isfinite(last.rate)
-            constants = self._constants_finite if spec is None else all(map(math.isfinite, last))
-            self.finite = constants and changing and math.isfinite(last.decay_factor)
+            self.finite = self._constants_finite and changing and math.isfinite(last.decay_factor)
         return self._last
 
 

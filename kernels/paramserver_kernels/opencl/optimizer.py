@@ -182,9 +182,7 @@ class OptimizerKernel:
             (gradient, 0),
             [(buffer, 0) for buffer in state],
             size,
-            self._coefficients(
-                update.scale, update.rate, update.step, update.momentum, update.spec
-            ),
+            self._coefficients(update.scale, update.rate, update.step, update.momentum),
             max_magnitudes=(self._max_buffer, start),
             addend=addend,
             old_state=old,

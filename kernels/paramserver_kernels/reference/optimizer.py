@@ -158,7 +158,7 @@ class ReferenceOptimizer:
         self._coefficients = CoefficientCache(spec)
         self._run = _STEPS[spec.name]
         self._decoupled = spec.name == "adamw"
-        self._spec_is_scaled = self._scaled = not is_plain_sgd(spec)
+        self._scaled = not is_plain_sgd(spec)
         self._scratch = np.empty((3, CHUNK), np.float32)
         self._rows = tuple(self._scratch)
         self._errors = _FloatErrorFlag()
@@ -181,9 +181,7 @@ class ReferenceOptimizer:
         return self._coefficients.finite and not errors.raised
 
     def _apply(self, update: Update) -> None:
-        spec = update.spec
-        c = self._coefficients(update.scale, update.rate, update.step, update.momentum, spec)
-        self._scaled = self._spec_is_scaled if spec is None else not is_plain_sgd(spec)
+        c = self._coefficients(update.scale, update.rate, update.step, update.momentum)
         for array, old in zip(update.state, update.old_state, strict=False):
             np.copyto(array, old)
         weights = update.weights

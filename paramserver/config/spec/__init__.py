@@ -7,7 +7,6 @@ slices, schedules and order of sums. The optimizers themselves run in `paramserv
     rows         sparse tables, the keys of their ids, and blocks of rows
     run          a training run and its phases
     rates        learning rate and momentum schedules
-    groups       the hyperparameters that a script's workers send with each step
     shapes       the shapes of the arrays in a dense table
     slicing      how a table is divided into slices
     window       the examples and microbatches of consecutive BSP steps

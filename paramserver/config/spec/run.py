@@ -56,6 +56,8 @@ class WorkerScope(NamedTuple):
         return self.task == task and self.run in (None, run)
 
 
+MAX_WEIGHT = 1e30
+"""The largest weight of a microbatch."""
 MAX_METRICS = 16
 MetricName = Annotated[str, Field(max_length=40, pattern=r"^[A-Za-z][A-Za-z0-9_./-]*$")]
 METRIC_MODES = {"loss": "min", "accuracy": "max"}

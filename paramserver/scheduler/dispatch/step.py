@@ -88,7 +88,6 @@ class BspSteps:
         last_stop: End position of the last closed step's minibatch.
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
-        rates: The learning rates that workers have reported for open steps, by step.
         learning_rate: The operator's learning rate for new windows, or None.
     """
 
@@ -104,7 +103,6 @@ class BspSteps:
     last_stop: int = 0
     assignments: list[WindowAssignment] = field(default_factory=list)
     results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
-    rates: dict[int, float] = field(default_factory=dict)
     learning_rate: float | None = None
 
     @property
@@ -303,10 +301,8 @@ class BspSteps:
             return None
         return next((item for item in self.assignments if step < item.window.end), None)
 
-    def record(
-        self, worker: Worker, step: int, index: int, sums: MetricSums, rate: float | None = None
-    ) -> None:
-        """Record a microbatch's metrics and learning rate. Duplicates and closed steps are ignored.
+    def record(self, worker: Worker, step: int, index: int, sums: MetricSums) -> None:
+        """Record a microbatch's metrics. Duplicates and closed steps are ignored.
 
         Raises:
             BadMessage: The step has no microbatch with that index and size.
@@ -319,8 +315,6 @@ class BspSteps:
             raise BadMessage(f"step {step} has no microbatch {index} with {sums.examples} examples")
         if self.results.setdefault(step, {}).setdefault(index, sums) is sums:
             worker.examples += sums.examples
-        if rate is not None:
-            self.rates.setdefault(step, rate)
 
     def record_committed(self, committed: int) -> None:
         """Record that the shards have committed all steps before `committed`.
@@ -369,7 +363,6 @@ class BspSteps:
         self.last_sums, self.last_stop = MetricSums(), minibatch.stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
-        statistics.reported_rate = self.rates.pop(self.number, statistics.reported_rate)
         statistics.stride = window.stride
         statistics.count_step(self.last_sums, len(minibatch), now)
         statistics.pushes[0] += window.microbatches

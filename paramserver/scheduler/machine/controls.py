@@ -94,7 +94,7 @@ def _require_optimizer(run: Run, setting: str) -> None:
 
     The run must be training the whole model with an optimizer that its recipe configures.
     """
-    if run.spec.runs_script or run.statistics.reported_rate is not None or run.step.rates:
+    if run.spec.runs_script or run.statistics.reported_rate is not None:
         owner = "its script" if run.spec.runs_script else "its workers' code"
         raise Rejected(f"the {setting} of run {run.spec.name} cannot be changed: {owner} sets it")
     _require_training(run)

@@ -6,8 +6,7 @@ failover has changed which slices share a request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -166,25 +165,12 @@ class ErrorFeedback:
         self._codec, self._runner = codec, runner
         self._residual = np.zeros(codec.bounds[-1], np.float32)
 
-    @contextmanager
-    def withholding(self, ranges: Iterable[tuple[int, int]]) -> Iterator[None]:
-        """Within this context, encode gradients without adding the residual of the element ``ranges``.
-
-        The residual is the compression error that `encode` normally adds to the next gradient. The
-        shards may skip the update of these elements, so a residual that was sent for them could be
-        lost.
-        """
-        kept = [(self._residual[a:b], self._residual[a:b].copy()) for a, b in ranges]
-        for residual, _ in kept:
-            residual.fill(0)
-        try:
-            yield
-        finally:
-            for residual, values in kept:
-                residual += values
-
-    def encode(self, values: Floats, indices: Iterable[int] | None = None) -> Encoded:
+    def encode(
+        self, values: Floats, indices: Iterable[int] | None = None, *, feedback: bool = True
+    ) -> Encoded:
         """Encode the slices ``indices`` of ``values``, float32 [size], or all slices by default.
+
+        If ``feedback`` is False, the residual is neither added nor changed.
 
         Raises:
             NonFinite: The values, with the residual, contain NaN or infinity. The residual is
@@ -201,7 +187,7 @@ class ErrorFeedback:
         before = None if is_safe else self._residual.copy()
         try:
             for index, part in parts.items():
-                residual, out = self._residual[part], payloads[spans[index]]
+                residual, out = self._residual[part] if feedback else None, payloads[spans[index]]
                 codec.encode(index, values[part], self._runner, residual=residual, out=out)
         except NonFinite:
             self._residual[:] = 0 if before is None else before

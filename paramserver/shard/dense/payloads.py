@@ -20,9 +20,6 @@ from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSu
 from paramserver.shard.slice import LastUpdate, Slice
 from paramserver.shard.table import ShardTable, record_vectors
 
-MAX_REPLAYED_RANGES = 1024
-"""A step with more parameter groups and unused ranges than this is replicated by its result."""
-
 
 class Payload(ABC):
     """Turns the totals of one BSP step into the new state of ``slices``, whose step is complete.
@@ -83,17 +80,14 @@ class DenseWeights(Payload):
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
             change = Change(slice_, values, scale, total.norm, out, addend)
-            change.learning_rate, change.groups = sums.learning_rate, sums.groups
-            change.unused, change.state_scale = total.unused, 1 / max(total.examples, 1)
+            change.learning_rate = sums.learning_rate
+            change.state_scale = 1 / max(total.examples, 1)
             change.new_state = self._states.get(slice_, ())
             if clip_norm is not None:
                 assert sums.global_norm is not None
                 change.clip = clip_factor(sums.global_norm * scale, clip_norm)
             changes.append(change)
-            if (
-                slice_ in self._kept
-                and len(change.groups) + len(change.unused) <= MAX_REPLAYED_RANGES
-            ):
+            if slice_ in self._kept:
                 ops += self._keep_for_replay(change, total, self._kept[slice_])
         return [*ops, *update_ops(self._table, changes), *(last for *_, last in self._replayed)]
 
@@ -129,7 +123,7 @@ class DenseWeights(Payload):
             slice_.replace_state(state)
         updates = {}
         for c, sums, payload, checksum in self._replayed:
-            factors = c.scale, c.clip, c.learning_rate, c.groups, c.unused, c.state_scale
+            factors = c.scale, c.clip, c.learning_rate, c.state_scale
             updates[c.slice] = LastUpdate(StepUpdate(*factors, sums, checksum.result), payload)
         self._publish_weights(self._outputs, updates, bounded=job.bounded)
 

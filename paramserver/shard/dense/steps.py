@@ -17,17 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base import Floats, PeerId, Span
-from paramserver.config import (
-    Groups,
-    Rows,
-    check_groups,
-    check_unused,
-    first_difference,
-    global_norm,
-    is_subtree,
-    local_groups,
-    local_ranges,
-)
+from paramserver.config import Rows, global_norm, is_subtree
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
 from paramserver.shard.dense.payloads import Payload, payloads_of
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
@@ -68,8 +58,8 @@ def accept_sums(
         The slices for which at least one of the sums was new.
 
     Raises:
-        BadMessage: A subtree or a group is invalid, the number of microbatches or a hyperparameter
-            differs from that of earlier pushes, or a step to average has no examples.
+        BadMessage: A subtree is invalid, the number of microbatches or the learning rate differs
+            from that of earlier pushes, or a step to average has no examples.
         Evicted: The worker was evicted.
         Rejected: The table is stopped or not BSP, or a slice is uninitialized.
         ShardFull: The rows would not fit.
@@ -83,11 +73,7 @@ def accept_sums(
             "of push_microbatch()"
         )
     spans = _subtrees(table, message)
-    groups = [_groups_of(table, slice_, message) for slice_ in slices]
-    missing = [
-        _missing(table, slice_, message, spans, own)
-        for slice_, own in zip(slices, groups, strict=True)
-    ]
+    missing = [_missing(table, slice_, message, spans) for slice_ in slices]
     if rows and not message.rows_checked:
         _require_room(table, [(s, rows[i][at]) for at, s in enumerate(slices) for i in missing[at]])
     # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
@@ -95,14 +81,12 @@ def accept_sums(
     if encoded and len(slices) == 1 and table.replays_steps(slices[0]):
         payloads = np.split(table.gradients.copy(np.frombuffer(encoded, np.float32)), len(spans))
     start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
-    for at, (slice_, indices, own) in enumerate(zip(slices, missing, groups, strict=True)):
+    for at, (slice_, indices) in enumerate(zip(slices, missing, strict=True)):
         for i in indices:
             part = values[i * stride + start :][: slice_.size]
-            _, _, examples, weight, unused, _ = message.subtrees[i]
-            if unused:
-                unused = local_ranges(unused, *table.bounds[slice_.index : slice_.index + 2])
+            _, _, examples, weight, _ = message.subtrees[i]
             weight = examples if weight is None else weight
-            subtree = SubtreeSum(spans[i], examples, weight, unused, norm, part, body.acquire())
+            subtree = SubtreeSum(spans[i], examples, weight, norm, part, body.acquire())
             if rows:
                 subtree.rows = rows[i][at]
             if payloads:
@@ -112,7 +96,7 @@ def accept_sums(
                 )
             slice_.sums.add(subtree, message.microbatches)
         if indices:
-            slice_.sums.learning_rate, slice_.sums.groups = message.learning_rate, own
+            slice_.sums.learning_rate = message.learning_rate
             new.append(slice_)
             slice_.free_oldest()
         if message.norm is not None and message.step == slice_.closed_steps:
@@ -155,41 +139,14 @@ def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
         if table.spec.combine == "mean" and len(span) > 1:
             raise BadMessage(f"table {table.name!r} averages its microbatches: push them singly")
         end = span.stop
-    if message.groups or any(s.weight is not None or s.unused for s in message.subtrees):
-        _check_parameters(table, message)
+    if table.spec.combine != "update" and any(s.weight is not None for s in message.subtrees):
+        raise BadMessage(
+            f"step {message.step} of table {table.name!r}: microbatch weights require an optimizer"
+        )
     return spans
 
 
-def _check_parameters(table: ShardTable, message: PushSums) -> None:
-    """Validate a push's microbatch weights, ranges of unused parameters, and parameter groups.
-
-    Raises `BadMessage` if they are out of range for the table, or if the table has no optimizer.
-    """
-    size = table.spec.size - table.spec.state
-    try:
-        if table.spec.combine != "update":
-            raise ValueError("weights, unused ranges and parameter groups require an optimizer")
-        for subtree in message.subtrees:
-            check_unused(subtree.unused, size)
-        if message.groups and message.slices:
-            indices = [ref.slice for ref in message.slices]
-            start, stop = table.bounds[min(indices)], table.bounds[max(indices) + 1]
-            check_groups(message.groups, start, min(stop, size))
-    except ValueError as error:
-        raise BadMessage(f"step {message.step} of table {table.name!r}: {error}") from None
-
-
-def _groups_of(table: ShardTable, slice_: Slice, message: PushSums) -> Groups:
-    """Return a push's optimizer parameter groups, restricted to one slice's trainable weights."""
-    if not message.groups:
-        return ()
-    start = table.bounds[slice_.index]
-    return local_groups(message.groups, start, start + table.trainable_size(slice_))
-
-
-def _missing(
-    table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span], groups: Groups
-) -> list[int]:
+def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span]) -> list[int]:
     """Return the positions in ``spans`` of the subtrees that a slice has not received yet.
 
     This is also where a worker learns that a failover has undone a step for which it had an early
@@ -218,11 +175,6 @@ def _missing(
         )
     if sums.microbatches and sums.learning_rate != message.learning_rate:
         raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
-    if sums.microbatches and spans and sums.groups != groups:
-        raise BadMessage(
-            f"the microbatches of step {message.step} have different hyperparameters "
-            f"({first_difference(sums.groups, groups)}): they must depend only on the step"
-        )
     indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
     if (
         table.spec.combine == "mean"

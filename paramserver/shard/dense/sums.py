@@ -20,7 +20,7 @@ from typing import cast
 import numpy as np
 
 from paramserver.base import Doubles, Floats, Span
-from paramserver.config import Combine, Groups, Ranges, intersection, parent
+from paramserver.config import Combine, parent
 from paramserver.shard.jobs import Sum
 from paramserver.shard.replication.messages import EncodedSum
 from paramserver.shard.rows.update import RowSums, add_lazily
@@ -87,7 +87,6 @@ class SubtreeSum:
         span: The subtree's microbatches.
         examples: The number of examples in these microbatches.
         weight: The sum of the microbatches' weights, added in the same order as the values.
-        unused: The slice's elements for which none of the microbatches has a gradient.
         norm: An upper bound on the sum's Euclidean norm.
         values: The sum; None until the addition of ``operands`` is planned.
         body: The request body that contains ``values``, if any.
@@ -102,7 +101,6 @@ class SubtreeSum:
     span: Span
     examples: int
     weight: float
-    unused: Ranges
     norm: float
     values: Floats | Doubles | None = None
     body: HeldBody | None = None
@@ -144,7 +142,6 @@ class StepSums:
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
         learning_rate: The rate that the step's pushes ask for, or None for the scheduled one.
-        groups: The slice's part of the step's parameter groups, if its pushes have any.
         received: The number of microbatches that have arrived.
         examples: The number of examples in the microbatches that have arrived.
         closing: True once the work that applies the step is queued.
@@ -164,7 +161,6 @@ class StepSums:
         self.square: float | None = None
         self.global_norm: float | None = None
         self.learning_rate: float | None = None
-        self.groups: Groups = ()
 
     def __repr__(self) -> str:
         return f"<StepSums: {self.received} of {self.microbatches} in {len(self._held)} sums>"
@@ -222,7 +218,6 @@ class StepSums:
                 span,
                 new.examples + sibling.examples,
                 new.weight + sibling.weight,
-                intersection(new.unused, sibling.unused),
                 new.norm + sibling.norm,
                 operands=(new, sibling),
                 rows=tuple(map(add_lazily, new.rows, sibling.rows)),
@@ -250,7 +245,7 @@ class StepSums:
         The next call of `plan` returns the copy operations.
         """
         for held in [held for held in self._held.values() if held.body is not None]:
-            totals = held.examples, held.weight, held.unused, held.norm
+            totals = held.examples, held.weight, held.norm
             self._hold(
                 SubtreeSum(
                     held.span, *totals, operands=(held,), rows=held.rows, encoded=held.encoded
@@ -335,4 +330,3 @@ class StepSums:
         self.microbatches = self.received = self.examples = 0
         self.closing = False
         self.square = self.global_norm = self.learning_rate = None
-        self.groups = ()

@@ -6,14 +6,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from paramserver.base import Doubles, Floats
-from paramserver.config import Groups, ParameterGroup, Ranges, complement, intersection
 from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import CheckBounded, Copy, Op, SlowCall, Updates
 from paramserver.shard.rows.update import RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
-from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, OptimizerSpec, Update
+from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, Update
 
 
 @dataclass(slots=True)
@@ -30,9 +29,6 @@ class Change:
             bound for each of the two and for their sum.
         clip: The gradient clipping factor, which multiplies only the gradient of the trainable weights.
         learning_rate: If given, it replaces the scheduled rate.
-        groups: Parameter groups that, if given, replace all hyperparameters. Their ranges are
-            relative to the start of the slice.
-        unused: The slice's elements whose weights and optimizer state stay as they are.
         state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
         new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
             they are.
@@ -46,8 +42,6 @@ class Change:
     addend: Floats | Doubles | None = None
     clip: float = 1.0
     learning_rate: float | None = None
-    groups: Groups = ()
-    unused: Ranges = ()
     state_scale: float | None = None
     new_state: tuple[Floats, ...] = ()
 
@@ -56,7 +50,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     """Return the operations that compute the new weights of all changed slices.
 
     If the table's schedule restarts the optimizer at this update, the optimizer state is zeroed
-    first. A change that has parameter groups ignores the schedule, and never resets the state.
+    first.
     """
     if not table.spec.size:
         return []
@@ -75,7 +69,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             last_n = slice_.n
             rate, momentum, step = optimizer.hyperparameters_at(last_n)
         state = change.new_state or slice_.writable_state()
-        if step == 1 and not change.groups:
+        if step == 1:
             zeroed += state
         measured = norm is not None
         update = Update(
@@ -97,23 +91,18 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             subtracted.append(replace(rest, state=(), scale=scale, rate=1.0, step=1))
             update = _subrange(update, 0, weights)
         phase = optimizer.phase_at(last_n) if optimizer.phases else None
-        used: Ranges = ((0, weights),) if weights else ()
+        used = [(0, weights)] if weights else []
         if phase is not None and phase.trainable is not None:
-            used = tuple(sorted(table.trainable_ranges(slice_)))
-        if change.unused:
-            used = intersection(used, complement(change.unused, weights))
-        if change.new_state and used == ((0, slice_.size),) and not change.groups and step != 1:
+            used = sorted(table.trainable_ranges(slice_))
+        if change.new_state and used == [(0, slice_.size)] and step != 1:
             update.old_state = slice_.state
         elif change.new_state:
             ops += map(Copy, slice_.state, state)
-        if used == ((0, weights),) and not change.groups:
+        if used == [(0, weights)]:
             updated.append(update)
             continue
-        ops += _skipping_ops(update, complement(used, weights), slice_)
-        if not change.groups:
-            updated += [_subrange(update, *span) for span in used]
-        for group in change.groups:
-            updated += _group_updates(update, group, used, table.optimizer)
+        ops += _skipping_ops(update, used, slice_)
+        updated += [_subrange(update, *span) for span in used]
     # The stateless operation goes first, so that its failure needs no rollback.
     if subtracted:
         ops.append(Updates(SUBTRACT, measured, subtracted))
@@ -165,37 +154,19 @@ def plan_rows(
     return update, []
 
 
-def _skipping_ops(update: Update, skipped: Ranges, slice_: Slice) -> list[Op]:
-    """Return the operations that copy the ``skipped`` ranges unchanged into the new weights.
+def _skipping_ops(update: Update, used: list[tuple[int, int]], slice_: Slice) -> list[Op]:
+    """Return the operations that copy the weights outside the ascending ``used`` ranges unchanged.
 
     The optimizer checks the magnitude only of the values that it writes. A later step may update the
     skipped ranges and rely on `Slice.bounded`, so their magnitude is checked here when necessary.
     """
+    edges = [0, *(edge for pair in used for edge in pair), update.weights.size]
+    skipped = [(a, b) for a, b in zip(edges[::2], edges[1::2], strict=True) if a < b]
     ops: list[Op] = [Copy(update.weights[a:b], update.out[a:b]) for a, b in skipped]
     if skipped and (not slice_.bounded or update.step % BOUND_CHECK_INTERVAL == 0):
         arrays = (update.weights, *update.state)
         ops.append(CheckBounded([array[a:b] for array in arrays for a, b in skipped]))
     return ops
-
-
-def _group_updates(
-    update: Update, group: ParameterGroup, used: Ranges, optimizer: OptimizerSpec
-) -> list[Update]:
-    """Split ``update`` into one update per used range of a group, with that group's settings."""
-    spec = OptimizerSpec(
-        optimizer.name,
-        momentum=group.momentum,
-        beta1=group.beta1,
-        beta2=group.beta2,
-        decay=group.decay,
-        epsilon=group.epsilon,
-        weight_decay=group.weight_decay,
-        l1=optimizer.l1,
-    )
-    parts = [_subrange(update, *span) for span in intersection(((group.start, group.stop),), used)]
-    for part in parts:
-        part.spec, part.rate, part.step, part.momentum = spec, group.learning_rate, group.step, None
-    return parts
 
 
 def _subrange(update: Update, start: int, stop: int) -> Update:

@@ -116,7 +116,7 @@ class MessageBudget:
         self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
         if isinstance(step := outgoing.message.update, StepUpdate):
             size *= STEP_CHARGE
-            self._entries -= len(step.groups) + len(step.unused) + len(step.encoded)
+            self._entries -= len(step.encoded)
         self._bytes -= size
         if outgoing.rows is not None:
             self._bytes -= outgoing.rows.nbytes

@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field, Strict
 
 from paramserver.base import ChainOwner
-from paramserver.config import BoundedGroups, BoundedRanges, RateValue
+from paramserver.config import RateValue
 from paramserver.rpc import Count, RequestMessage, Seconds, message
 from paramserver.shard.messages import Magnitude, Name, PullReply, SliceRef
 
@@ -175,8 +175,6 @@ class StepUpdate(NamedTuple):
     scale: Annotated[float, Field(ge=0)]
     clip: Magnitude
     learning_rate: RateValue | None
-    groups: BoundedGroups
-    unused: BoundedRanges
     state_scale: Magnitude | None
     encoded: Annotated[list[EncodedSum], Field(max_length=MAX_ENCODED_PUSHES)]
     checksum: Annotated[str, Field(max_length=32)]

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver.base import Floats, PeerId, Span
-from paramserver.config import check_groups, check_unused, children
+from paramserver.config import children
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.staging import Staging
 from paramserver.shard.dense.update_ops import Change, update_ops
@@ -72,13 +72,6 @@ def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | Roun
     ):
         raise BadMessage(f"the update in a batch for slice {index} does not match the batch")
     size = table.bounds[index + 1] - table.bounds[index]
-    if isinstance(update, StepUpdate):
-        try:  # overlapping groups would multiply the work of the replay
-            check_unused(update.unused, size)
-            if update.groups:
-                check_groups(update.groups, 0, 0)
-        except ValueError as error:
-            raise BadMessage(f"the step in a batch for slice {index}: {error}") from None
     if table.codec is None or not update.encoded:
         return size
     included = [push for push in update.encoded if isinstance(push, int) or not push.token]
@@ -168,7 +161,7 @@ class Replay:
         slice_ = self.table.new_slice(self.index, 0)
         slice_.restore([self.old[0], *self.new[1:]], self.n, self.n)
         slice_.bounded = True  # the state is a copy, so the optimizer need not back it up
-        change = Change(slice_, gradient, step.scale, 0.0, self.new[0], None, *step[1:6])
+        change = Change(slice_, gradient, step.scale, 0.0, self.new[0], None, *step[1:4])
         Job(update_ops(self.table, [change])).run(runners)
 
     def _add_up(self, subtree: Span, sums: dict[Span, Floats], codec: CodecRunner) -> Floats:

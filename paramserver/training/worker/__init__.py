@@ -8,6 +8,6 @@ The numerical work is not here: a `paramserver.training.task.Compute` does it.
 - `overlap` and `remote_push` hide and reduce the transfers of a BSP step between hosts.
 - `downpour` keeps a worker's own weights between local steps.
 - `reporter` talks to the scheduler. `table`, `prefetch` and `rows` talk to the shards.
-- `compute_thread` calls the `Compute`, and `results` validates what it returns.
+- `compute_thread` calls the `Compute`, and validates what it returns.
 - `speed` and `stopwatch` measure how the worker spends its time.
 """

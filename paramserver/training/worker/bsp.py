@@ -36,25 +36,15 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Coroutine, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
 from paramserver.base import MIN_RETRY_DELAY, Floats, Span, aligned, cancel_and_wait, precise_clock
 from paramserver.client import PartialSum
-from paramserver.config import (
-    MAX_UNUSED_RANGES,
-    OVERFLOW_LOSS,
-    Groups,
-    Rows,
-    Window,
-    add_blocks,
-    children,
-    first_difference,
-    intersection,
-    subtrees,
-)
-from paramserver.errors import NonFinite, ParamserverError, StepNotOpen, UserError
+from paramserver.config import OVERFLOW_LOSS, Rows, Window, add_blocks, children, subtrees
+from paramserver.errors import NonFinite, ParamserverError, StepNotOpen
 from paramserver.rpc import ARENA, is_lent
 from paramserver.scheduler.messages import (
     AssignedWindow,
@@ -115,7 +105,6 @@ class BspTrainer(Trainer):
         self._last_early = -1  # the last step whose push asked for an early reply
         self._sums: dict[Span, PartialSum] = {}  # of step `_sums_step`
         self._sums_step = -1
-        self._groups: Groups | None = None  # of step `_sums_step`, once a microbatch is computed
         self._to_compute = 0
         self._free_buffers: list[Floats] = []
         self._buffers_in_flight = False
@@ -292,7 +281,7 @@ class BspTrainer(Trainer):
         (window, ranges), started = assigned, self._now()
         if self._sums_step != step:
             await self._recycle_sums()
-            self._sums_step, self._groups = step, None
+            self._sums_step = step
         needed = self._subtrees(ranges, window.microbatches)
         missing = [subtree for subtree in needed if subtree not in self._sums]
         self._to_compute = sum(map(len, missing))
@@ -347,7 +336,9 @@ class BspTrainer(Trainer):
         if self.spec.table.compression is None:
             return total
         started = self._now()
-        encoded = await self.thread.run(self.table.encode, total.values, None, total.unused)
+        # In the short last step of an epoch, a sum may have no examples. It stays zero.
+        encode = partial(self.table.encode, total.values, feedback=total.examples > 0)
+        encoded = await self.thread.run(encode)
         self.reporter.pending.record_time(network=self._now() - started)
         return total._replace(encoded=cast(Encoded, encoded))
 
@@ -453,18 +444,9 @@ class BspTrainer(Trainer):
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
         if not self.thread.check_finite(result, f"microbatch {index} of step {step}"):
             raise _NotFinite
-        if self._groups is not None and result.groups != self._groups:
-            raise UserError(
-                f"the microbatches of step {step} have different hyperparameters "
-                f"({first_difference(self._groups, result.groups)}): they must depend only on the step"
-            )
-        self._groups, unused, table = result.groups, result.unused, self.spec.table
-        if not result.examples and table.combine == "update" and table.size > table.state:
-            unused = ((0, table.size - table.state),)  # or a short step would use every element
-        rate = result.groups[0].learning_rate if result.groups else None
-        done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight, rate)
+        done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight)
         self.reporter.pending.microbatches.append(done)
-        return PartialSum(subtree, result.examples, out, result.weight, unused, rows)
+        return PartialSum(subtree, result.examples, out, result.weight, rows)
 
     def _adopt_ahead(self, window: Window, info: MicrobatchInfo) -> _Ahead | None:
         """Take over the microbatch that was started ahead if it is the one to compute, or drop it."""
@@ -547,7 +529,6 @@ class BspTrainer(Trainer):
             into=into,
             early=early,
             learning_rate=self.spec.shard_rate(window.learning_rate),
-            groups=self._groups or (),
             overlapped=overlapped,
         )
         started = self._now()
@@ -619,11 +600,8 @@ def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
     if left.weight is not None or right.weight is not None:
         first, second = (s.examples if s.weight is None else s.weight for s in (left, right))
         weight = first + second
-    unused = intersection(left.unused, right.unused)
-    if len(unused) > MAX_UNUSED_RANGES:
-        raise UserError(f"a step has more than {MAX_UNUSED_RANGES} unused ranges")
     rows = tuple(map(add_blocks, left.rows, right.rows))
-    return PartialSum(subtree, left.examples + right.examples, left.values, weight, unused, rows)
+    return PartialSum(subtree, left.examples + right.examples, left.values, weight, rows)
 
 
 def _add(total: Floats, addend: Floats) -> bool:

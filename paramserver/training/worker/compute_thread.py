@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
@@ -12,7 +13,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 
 from paramserver.base import Floats, Span
 from paramserver.client import TableClient
-from paramserver.config import Rows, RunSpec
+from paramserver.config import MAX_WEIGHT, Rows, RunSpec
 from paramserver.errors import UserError
 from paramserver.scheduler import Split
 from paramserver.training.task import (
@@ -27,7 +28,6 @@ from paramserver.training.task import (
     StepResult,
 )
 from paramserver.training.worker.reporter import Reporter
-from paramserver.training.worker.results import checked, is_plain
 from paramserver.training.worker.rows import RowCall, RowFetcher
 from paramserver_kernels.engine.magnitude import is_finite
 
@@ -52,6 +52,25 @@ class Examples(NamedTuple):
     span: Span
     step: int | None
     info: MicrobatchInfo = FULL_BATCH
+
+
+def with_valid_weight(result: StepResult, what: str) -> StepResult:
+    """Return ``result`` with its weight, if it has one, as a Python float.
+
+    Raises:
+        UserError: The weight is not a number in range. The message calls the result ``what``.
+    """
+    if result.weight is None:
+        return result
+    try:
+        weight = float(result.weight)
+    except (TypeError, ValueError, OverflowError):
+        weight = math.nan
+    if not 0 <= weight <= MAX_WEIGHT:
+        raise UserError(
+            f"{what}: weight is {result.weight!r:.40}, but must be a number from 0 to {MAX_WEIGHT:g}"
+        )
+    return replace(result, weight=weight)
 
 
 class ComputeThread:
@@ -195,7 +214,7 @@ class ComputeThread:
             The metrics, and the gradient of each sparse table.
 
         Raises:
-            UserError: The result's weight, unused ranges, groups or rows are invalid in this run.
+            UserError: The result's weight or rows are invalid in this run.
             StepPassed, ParamserverError: A read of rows failed.
         """
         if self._spec.mode != "gradient":
@@ -231,20 +250,13 @@ class ComputeThread:
         return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
-        """Validate the loss weight, unused ranges and parameter groups in a `Compute`'s result.
-
-        The method returns the valid result, and raises `UserError` if the run's mode does not support
-        them.
-        """
+        """Return a training result with a valid weight, or raise `UserError` if the run takes none."""
         spec = self._spec
-        if is_plain(result) or not result.finite:
+        if result.weight is None or not result.finite:
             return result
         if spec.table.consistency != "bsp" or spec.mode != "gradient" or spec.uses_solver:
-            raise UserError(
-                "weights, unused ranges and parameter groups require BSP with an optimizer on the "
-                "shards"
-            )
-        return checked(result, spec, f"microbatch {info.microbatch} of step {info.step}")
+            raise UserError("a result's weight requires BSP with an optimizer on the shards")
+        return with_valid_weight(result, f"microbatch {info.microbatch} of step {info.step}")
 
     async def verified(self, result: StepResult, update: Floats) -> StepResult:
         """Return ``result``, marked as not finite if ``update`` (float32 [size]) has NaN or infinity.

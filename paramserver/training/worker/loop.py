@@ -24,12 +24,11 @@ from paramserver.scheduler.messages import (
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp import BspTrainer
-from paramserver.training.worker.compute_thread import ComputeThread, Examples
+from paramserver.training.worker.compute_thread import ComputeThread, Examples, with_valid_weight
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
-from paramserver.training.worker.results import checked
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable
@@ -209,7 +208,7 @@ class RunWorker:
             result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
         except StepPassed:
             return
-        result = checked(result, self.spec, f"{work.split} examples {work.start} to {work.stop}")
+        result = with_valid_weight(result, f"{work.split} examples {work.start} to {work.stop}")
         self.reporter.pending.evaluated.append(
             RangeEvaluated(work.assignment, result.examples, dict(result.sums), result.weight)
         )

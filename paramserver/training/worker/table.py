@@ -23,7 +23,6 @@ from paramserver.client import (
     TableClient,
 )
 from paramserver.cluster import STAGED_COPIES, Member
-from paramserver.config import Groups
 from paramserver.errors import BadMessage, ParamserverError, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, Encoded, ErrorFeedback, SliceCodec, fits_event_loop
 from paramserver.shard.messages import Pull, PullReply, StageSums
@@ -112,24 +111,21 @@ class WorkerTable(TableClient):
             self._feedback = ErrorFeedback(codec, runner)
 
     def encode(
-        self,
-        gradient: Floats,
-        slices: Sequence[int] | None = None,
-        unused: Sequence[tuple[int, int]] = (),
+        self, gradient: Floats, slices: Sequence[int] | None = None, *, feedback: bool = True
     ) -> Floats | Encoded:
         """Compress slices of a gradient for one push, with error feedback.
 
         This method blocks. Any thread may call it, but only one at a time.
 
-        Without compression, it returns ``gradient``, float32 [size]. ``unused`` ranges stay zero.
+        Without compression, it returns ``gradient``, float32 [size]. `ErrorFeedback.encode`
+        describes ``feedback``.
 
         Raises:
             NonFinite: The gradient contains NaN or infinity.
         """
         if self._feedback is None:
             return gradient
-        with self._feedback.withholding(unused):
-            return self._feedback.encode(gradient, slices)
+        return self._feedback.encode(gradient, slices, feedback=feedback)
 
     def _request_weights(
         self, call: GroupCall, message: Pull, out: Floats, approximate: bool
@@ -147,7 +143,6 @@ class WorkerTable(TableClient):
         into: PulledTable | None,
         early: bool,
         learning_rate: float | None = None,
-        groups: Groups = (),
         overlapped: Overlapped | None = None,
     ) -> StepOutcome:
         """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
@@ -168,7 +163,6 @@ class WorkerTable(TableClient):
             early: True to return once every slice has applied the step, which a failover may undo.
                 False to return once the step is committed.
             learning_rate: If given, it replaces the scheduled rate; the same in all the step's pushes.
-            groups: If given, they replace all hyperparameters; the same in all the step's pushes.
             overlapped: Given if, and only if, `crosses_hosts` was True when the sums were computed.
 
         Returns:
@@ -194,7 +188,6 @@ class WorkerTable(TableClient):
             into=into,
             early=early,
             learning_rate=learning_rate,
-            groups=groups,
             rows_checked=True,
         )
         return await push.send(bounded=False)

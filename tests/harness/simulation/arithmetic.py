@@ -5,9 +5,8 @@ gradient of a set of examples is 1 at their elements and 0 elsewhere. With learn
 power-of-two batch size, every sum is exact: an element decreases by 1/batch_size each time its
 example is applied.
 
-With parameter groups, the same result takes every part of that protocol. Odd examples weigh 4 and
-even ones 0, each group has a learning rate that changes with every step, and the gradient cancels a
-weight decay, which shrinks the elements of other steps' examples unless they are skipped as unused.
+With microbatch weights, odd examples weigh 4 and even ones 0. A step then weighs twice its examples,
+which a learning rate of 2 makes up for.
 
 With momentum, the gradient cancels what the previous step has left in the velocity, so the result is
 exact only if no replica ever loses its optimizer state. With clipping by value, it is twice too large.
@@ -27,7 +26,6 @@ from typing import Any, Literal, cast
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.config.spec.groups import ParameterGroup, complement
 from paramserver.config.spec.rows import Ids
 from paramserver.config.spec.run import RunSpec
 from paramserver.scheduler.dispatch.evaluation import Split
@@ -52,8 +50,8 @@ INITIAL_WEIGHT = 64.0
 """The initial value of every weight."""
 DIVERGING_RUN = "diverging"
 """The name of a run whose gradients are not finite from the middle of its first epoch."""
-OVERRIDDEN_RATE = 1000.0
-"""The table's learning rate in a run whose workers send parameter groups."""
+WEIGHTED_RATE = 2.0
+"""The table's learning rate in a run whose workers send microbatch weights."""
 LAYERS = 3
 """The number of pieces in which an overlapped microbatch reads the weights and writes the gradient."""
 MAX_PAUSE = 0.1
@@ -173,26 +171,10 @@ class Arithmetic:
             marked[:, np.arange(start, stop) - spec.batch_size] -= cast(float, optimizer.momentum)
         if spec.name == DIVERGING_RUN and start >= spec.examples // 2:
             return StepResult(stop - start, {"loss": math.nan}, finite=False)
-        if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE:
-            return self._with_groups(start, stop, out, info.step)
+        if spec.table.optimizer.learning_rate == WEIGHTED_RATE:
+            weight = 4.0 * (stop // 2 - start // 2)
+            return StepResult(stop - start, {"loss": weight, "accuracy": weight}, weight=weight)
         return _result(stop - start)
-
-    def _with_groups(self, start: int, stop: int, out: Floats, step: int) -> StepResult:
-        """Rescale the marks in ``out``, so that the step's groups turn them into the same update."""
-        spec, size, groups = self._spec, self._spec.table.size, []
-        for index, (a, b) in enumerate(pairwise([0, 5, size // 3, size - 70, size])):
-            rate, decay = 2.0 ** -((step + index) % 3), 0.25 * ((step + index) % 4 > 0)
-            groups.append(ParameterGroup(a, b, step + 1, rate, 0.0, 0.0, 0.0, 0.0, 0.0, decay))
-            out[a:b] *= 2 / rate - 2 * spec.batch_size * decay * self._weights[a:b]
-        weight = 4.0 * (stop // 2 - start // 2)
-        used = tuple((row + start, row + stop) for row in range(0, size, spec.examples))
-        return StepResult(
-            stop - start,
-            {"loss": weight, "accuracy": weight},
-            weight=weight,
-            unused=complement(used, size),
-            groups=tuple(groups),
-        )
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Write the sum of the mean gradients for Downpour, and the weights after SGD for DiLoCo."""
@@ -308,7 +290,7 @@ class RowArithmetic(Arithmetic):
 
 def row_history(spec: RunSpec, name: str) -> list[rows.Version]:
     """Return a sparse table of a BSP run before each step, and after the last."""
-    weight = spec.batch_size * (2 if spec.table.optimizer.learning_rate == OVERRIDDEN_RATE else 1)
+    weight = spec.batch_size * (2 if spec.table.optimizer.learning_rate == WEIGHTED_RATE else 1)
     sizes = spec.examples, spec.batch_size, spec.epochs, weight
     return rows.history(name, spec.table.rows[name], *sizes)
 

@@ -125,7 +125,6 @@ class ReplayChecker:
         elif batch.arrays and batch.prev_index is not None:
             self._events[f"{kind} replicated in full"] += 1
         if isinstance(update, StepUpdate):
-            self._events["steps replayed with groups"] += bool(update.groups and update.unused)
             self._events["steps replayed with clipping"] += table.layout.spec.optimizer.clips
             self._events["pushes handed to a backup"] += any(s.token for s in update.encoded)
 

@@ -11,7 +11,7 @@ from paramserver.cluster.leader.admission import checkpoint_bytes, gradient_byte
 from paramserver.config.spec.run import RunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
-from tests.harness.simulation.arithmetic import LAYERS, MAX_PAUSE, OVERRIDDEN_RATE
+from tests.harness.simulation.arithmetic import LAYERS, MAX_PAUSE, WEIGHTED_RATE
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.faults import KINDS, NOT_FINITE, Fault
 from tests.harness.simulation.neighbors import Neighbor, draw_neighbors
@@ -45,8 +45,8 @@ BLOBS_EVERY = 7
 """In one of this many seeds, unless it is fault-free, workers fetch blobs from the driver."""
 CONTROLS_EVERY = 3
 """In one of this many seeds, unless it is fault-free, an operator changes the run's settings."""
-GROUPS_EVERY = 3
-"""In one of this many BSP seeds, workers send weights, unused ranges and parameter groups."""
+WEIGHTS_EVERY = 3
+"""In one of this many BSP seeds, workers send microbatch weights."""
 SHARED_EVERY = 5
 """In one of this many seeds, several runs share the cluster."""
 RESTORE_EVERY = 17
@@ -177,7 +177,7 @@ class Scenario:
             + f"; diloco {spec.diloco}" * (spec.diloco is not None)
             + (f"; {spec.table.compression.codec}" if spec.table.compression else "")
             + f"; speeds {self.speeds}, bandwidth {self.bandwidth}" * bool(self.speeds)
-            + "; groups" * (optimizer.learning_rate == OVERRIDDEN_RATE)
+            + "; weighted" * (optimizer.learning_rate == WEIGHTED_RATE)
             + "".join(f"; {neighbor}" for neighbor in self.neighbors)
             + f"; {self.shard_memory} bytes per shard" * bool(self.shard_memory)
             + f"; {describe_rows(spec.table)}" * bool(spec.table.rows)
@@ -246,8 +246,8 @@ def _with_state(rng: Random, spec: RunSpec) -> RunSpec:
     table, changes = spec.table, dict[str, object]()
     if not table.has_dense_steps or rng.random() >= MOMENTUM_RATE:
         return spec
-    # Groups bring their own momentum, and a codec would round the gradient that cancels it.
-    is_plain = table.optimizer.learning_rate != OVERRIDDEN_RATE and table.compression is None
+    # Only plain runs cancel a momentum: a codec would round that gradient, and weights rescale it.
+    is_plain = table.optimizer.learning_rate != WEIGHTED_RATE and table.compression is None
     changes.update(name="momentum", momentum=0.5 if is_plain else 0.0)
     if rng.random() < 0.2:
         changes.update(clip_norm=1e6)
@@ -279,8 +279,8 @@ def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp" and not plain:
         return _with_solver(scenario)
-    if seed % GROUPS_EVERY == 0 and consistency == "bsp" and not scenario.controlled:
-        scenario = _with_optimizer(scenario, learning_rate=OVERRIDDEN_RATE)
+    if seed % WEIGHTS_EVERY == 0 and consistency == "bsp" and not scenario.controlled:
+        scenario = _with_optimizer(scenario, learning_rate=WEIGHTED_RATE)
     if kind == 1 and consistency == "bsp":
         return _with_microbatches(scenario, 1, elastic=True)
     if kind == 2 and consistency == "bsp":

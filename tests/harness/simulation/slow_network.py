@@ -60,7 +60,7 @@ def generate_slow_network(seed: int) -> Scenario:
         outer = SGD if seed % 4 == 1 else NESTEROV
         scenario = _with_diloco(rng, scenario, rng.choice((None, compression)), outer)
     else:
-        # Parameter groups make the gradient depend on the weights, which are not exact.
+        # The checks of a compressed run assume a learning rate of 1, and so no microbatch weights.
         optimizer = scenario.spec.table.optimizer.model_copy(update={"learning_rate": 1.0})
         changes = {"compression": compression, "optimizer": optimizer}
         spec = scenario.spec.model_copy(

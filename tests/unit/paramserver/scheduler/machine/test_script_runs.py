@@ -1,4 +1,4 @@
-"""Runs whose workers own the optimizer: step limits, weighted metrics and reported rates."""
+"""Step limits, weighted metrics, and runs whose workers own the optimizer."""
 
 from __future__ import annotations
 
@@ -120,33 +120,31 @@ def test_step_limit_requires_bsp() -> None:
         spec("asp", microbatches=1, max_steps=3)
 
 
-def step_with(run: Run, weights: list[float | None], rate: float) -> None:
+def step_with(run: Run, weights: list[float | None]) -> None:
     """Report a step whose microbatches have 4 examples and a summed loss of 1 each."""
     work = request_work(run, A, 0.0)
     assert isinstance(work, StepPlan)
     fields = results_for(work)
     fields["microbatches"] = [
-        done._replace(weight=weight, learning_rate=rate)
+        done._replace(weight=weight)
         for done, weight in zip(fields["microbatches"], weights, strict=True)
     ]
     apply_event(run, report(A, **fields), 0.0)
 
 
-def test_metrics_are_divided_by_the_weight_and_show_the_workers_rate() -> None:
+def test_metrics_are_divided_by_the_weight() -> None:
     run = started(max_steps=3, validation_examples=10)
-    step_with(run, [0, 0, 0, 0], 0.5)
+    step_with(run, [0, 0, 0, 0])
     assert (describe(run, 0.0)["metrics"], describe(run, 0.0)["loss"]) == ({}, None)
-    step_with(run, [None, 0, 30, 6], 0.0)
+    step_with(run, [None, 0, 30, 6])
     run = resumed(loads(Run, dumps(run), run.spec))
-    assert describe(run, 0.0)["learning_rate"] == 0.0
-    step_with(run, [5, 5, 5, 5], 0.25)
+    step_with(run, [5, 5, 5, 5])
     work = request_work(run, A, 0.0)
     assert isinstance(work, Evaluate)
     apply_event(run, report(A, evaluated=[(work.assignment, 10, {"loss": 20.0}, 80.0)]), 0.0)
     state: Any = describe(run, 0.0)
     assert state["loss"] == 12 / 60
     assert state["curves"]["training"]["metrics"]["loss"] == [None, 4 / 40, 4 / 20]
-    assert state["curves"]["training"]["learning_rate"] == [0.5, 0.0, 0.25]
     assert state["validation"]["last"]["metrics"] == {"loss": 0.25}
 
 
@@ -155,7 +153,7 @@ def test_operator_cannot_override_the_workers(change: SetLearningRate | SetBatch
     with pytest.raises(Rejected, match="its script"):
         apply_event(Run(spec(task="script"), 0.0), change, 0.0)
     run = started()
-    step_with(run, [None] * 4, 0.1)
+    run.statistics.reported_rate = 0.1
     with pytest.raises(Rejected, match="its workers' code"):
         apply_event(run, change, 0.0)
 

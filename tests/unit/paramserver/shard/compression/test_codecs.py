@@ -69,16 +69,15 @@ def test_state_is_exact_and_feedback_loses_nothing(name: str, rng: np.random.Gen
     assert np.abs(total - 400 * gradient).max() < (20 if name == "top_k" else 0.2)
 
 
-def test_feedback_keeps_the_residual_of_unused_elements_until_they_are_used() -> None:
+def test_feedback_keeps_its_residual_through_a_push_without_feedback() -> None:
     codec = codec_of("top_k", 200)
     feedback, values = ErrorFeedback(codec), np.arange(200, dtype=np.float32)
 
-    def send(values: Any) -> Any:
-        return codec.decode([0], np.asarray(feedback.encode(values).of([0])))
+    def send(values: Any, **options: Any) -> Any:
+        return codec.decode([0], np.asarray(feedback.encode(values, **options).of([0])))
 
     total = send(values)
-    with feedback.withholding([(0, 200)]):
-        assert not send(0 * values).any()
+    assert not send(0 * values, feedback=False).any()
     assert (total + sum(send(0 * values) for _ in range(200)) == values).all()
 
 
@@ -214,6 +213,6 @@ def test_rejected_gradient_leaves_the_error_feedback_unchanged(
     disturbed, reference = ErrorFeedback(codec), ErrorFeedback(codec)
     disturbed.encode(gradient)
     reference.encode(gradient)
-    with pytest.raises(NonFinite), disturbed.withholding([(5, 50)]):
+    with pytest.raises(NonFinite):
         disturbed.encode(np.append(gradient[1:], np.float32(bad)))
     assert (disturbed.encode(gradient).payloads == reference.encode(gradient).payloads).all()

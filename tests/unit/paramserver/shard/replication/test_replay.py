@@ -14,7 +14,6 @@ from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.client.steps import PartialSum
 from paramserver.cluster.map import ClusterMap
-from paramserver.config.spec.groups import ParameterGroup
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, OptimizerPhase
 from paramserver.errors import BadMessage, NonFinite, Rejected
 from paramserver.rpc.wire.registry import decode, encode
@@ -72,10 +71,10 @@ class Chain:
         pushes = {PeerId(f"w{at}", 1): (own, 3 + at) for at, own in enumerate(values)}
         assert self.shard.run(self.shard.round(pushes, sequence)) == [None]
 
-    def step(self, handed: Sequence[int] = (), parts: Any = (), **fields: Any) -> None:
+    def step(self, handed: Sequence[int] = (), weight: float | None = None, **fields: Any) -> None:
         """Apply a step, one slice at a time. The pushes ``handed`` are also staged at the backup.
 
-        ``parts`` are the weight and the unused ranges of each partial sum.
+        Each partial sum has the given ``weight``.
         """
         shard, step, codec = self.shard, self.shard.slices[0].step, self.shard.table.codec
         rng = np.random.default_rng(step)
@@ -93,7 +92,7 @@ class Chain:
                 if body is not None and number in handed:
                     worker, words = PeerId("a", number), np.frombuffer(body, np.float32)
                     assert self.staging.put(slice_.index, worker, step, token, words)
-                sums = [PartialSum(s, 3, own, *parts) for s, own in zip(spans, values, strict=True)]
+                sums = [PartialSum(s, 3, own, weight) for s, own in zip(spans, values, strict=True)]
                 fields |= {"handed": token * (number in handed), "worker": PeerId("a", number)}
                 shard.finish(shard.push_sums(step, sums, slices=[slice_], encoded=body, **fields))
         shard.finish(StepWork(shard.table, unblocked_slices(shard.table), shard.bodies))
@@ -236,20 +235,15 @@ def test_malformed_push_is_refused_before_any_slice_changes(word: int, error: An
     assert not any(local.backup.n for local in chain.backup.slices.values())
 
 
-GROUPS = (
-    ParameterGroup(0, 900, 3, 0.1, 0.5, 0.8, 0.9, 0.9, 1e-6, 0.01),
-    ParameterGroup(900, SIZE - STATE, 1, 0.02, 0.0, 0.9, 0.99, 0.5, 1e-8, 0.0),
-)
 PHASE = OptimizerPhase(first=2, learning_rate=0.3, trainable=((5, 800), (1500, 1600)))
 SETTINGS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "schedule": ({"learning_rate": ((0, 0.1), (2, 0.03)), "warmup": 2, "reset_every": 3}, {}),
     "penalties": ({"weight_decay": 0.1, "l1": 0.01}, {"learning_rate": 0.25}),
     "phases": ({"phases": (PHASE,)}, {}),
-    "groups": ({}, {"groups": GROUPS}),
-    "unused": ({}, {"parts": (0.7, ((3, 9), (600, 1500)))}),
+    "weights": ({}, {"weight": 0.7}),
     "clip_norm": ({"clip_norm": 0.01}, {}),
     "clip_value": ({"clip_value": 0.05}, {}),
-    "both clips": ({"clip_value": 0.05, "clip_norm": 0.01}, {"groups": GROUPS}),
+    "both clips": ({"clip_value": 0.05, "clip_norm": 0.01}, {"weight": 0.7}),
 }
 """The settings of the optimizer, and the arguments of `Chain.step`."""
 
@@ -317,12 +311,6 @@ HUGE = 1 << 52
         {"scale": float("inf")},
         {"scale": float("nan")},
         {"clip": 1e200},
-        {"unused": ((9, 3), (0, HUGE))},
-        {"unused": ((HUGE, HUGE + 1),)},
-        {"groups": (GROUPS[0]._replace(start=HUGE), GROUPS[1]._replace(stop=HUGE))},
-        {"groups": (GROUPS[0]._replace(start=500, stop=100),)},
-        {"groups": GROUPS * 2},
-        {"groups": GROUPS[:1] * 4096, "unused": tuple((i, i + 1) for i in range(0, 700, 2))},
         {"encoded": []},
         {"encoded": [EncodedSum(0, 1)] * 5},
         {"encoded": [EncodedSum(i, HUGE) for i in range(5)]},
