@@ -94,9 +94,10 @@ def _require_optimizer(run: Run, setting: str) -> None:
 
     The run must be training the whole model with an optimizer that its recipe configures.
     """
-    if run.spec.runs_script or run.statistics.reported_rate is not None:
-        owner = "its script" if run.spec.runs_script else "its workers' code"
-        raise Rejected(f"the {setting} of run {run.spec.name} cannot be changed: {owner} sets it")
+    if run.spec.runs_script:
+        raise Rejected(
+            f"the {setting} of run {run.spec.name} cannot be changed: its script sets it"
+        )
     _require_training(run)
     if run.statistics.pretrained is not None:
         raise NotReady(f"the {setting} cannot be changed during pretraining")

@@ -87,8 +87,7 @@ class Totals:
             the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
         longest_pause: Longest interval between two updates, in seconds.
-        reported_rate: If the workers choose the learning rate, the rate of the first parameter group in
-            the last step.
+        reported_rate: The learning rate of a script's first parameter group in the last step.
         epoch_examples: The examples that a script had trained on when its last epoch ended.
         planned_steps: The step at which a script's current loops will end, if it is known.
         planned_epochs: The epoch with which they will end, if it is known.
@@ -171,7 +170,7 @@ class Statistics(Totals):
     @property
     def learning_rate(self) -> float:
         """The learning rate of the next update, or the last reported rate if the workers choose it."""
-        if self.reported_rate is not None or self.spec.runs_script:
+        if self.spec.runs_script:
             return self.reported_rate or 0.0
         return self.spec.optimizer.rate_at(self.steps, self.fixed_rate)
 

@@ -152,10 +152,6 @@ def test_metrics_are_divided_by_the_weight() -> None:
 def test_operator_cannot_override_the_workers(change: SetLearningRate | SetBatchSize) -> None:
     with pytest.raises(Rejected, match="its script"):
         apply_event(Run(spec(task="script"), 0.0), change, 0.0)
-    run = started()
-    run.statistics.reported_rate = 0.1
-    with pytest.raises(Rejected, match="its workers' code"):
-        apply_event(run, change, 0.0)
 
 
 def test_script_without_workers_names_the_command_that_starts_one() -> None:
