@@ -571,7 +571,7 @@ class BspTrainer(Trainer):
         pending.record_time(compute=compute, network=network, waiting=waiting)
         # The time behind the computation counts too, or a calibrating worker's link would seem slower.
         transfer = max(now - started - outcome.held, 0.0) / (len(sums) + (into is not None))
-        self._meter.record_transfer(transfer, now)
+        self._meter.record_transfer(transfer, now, remote=overlapped is not None)
         if into is not None and into.is_at_step(step + 1):
             self.prefetcher.swap(step + 1)
         elif into is not None:

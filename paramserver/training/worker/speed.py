@@ -53,7 +53,7 @@ class SpeedMeter:
 
     def __init__(self) -> None:
         self._example, self._transfer, self._step = _Samples(), _Samples(), _Samples()
-        self._changed = self.is_warm = False
+        self._changed = self.is_warm = self._is_remote = False
         self._samples, self._first_start = 0, 0.0
         self._computing: tuple[float, int, int] | None = None
 
@@ -78,9 +78,10 @@ class SpeedMeter:
             self.is_warm = now - self._first_start >= warmup or self._samples >= MAX_SAMPLES
         return now - started
 
-    def record_transfer(self, seconds: float, now: float) -> None:
-        """Record the network time of one table-sized array."""
+    def record_transfer(self, seconds: float, now: float, *, remote: bool = False) -> None:
+        """Record the network time of one table-sized array; ``remote`` if it crossed hosts."""
         self._transfer.add(seconds, now)
+        self._is_remote = remote
 
     def record_step(self, seconds: float, now: float) -> None:
         """Record the duration of a whole step, including the wait for other workers."""
@@ -90,10 +91,13 @@ class SpeedMeter:
     def transfer(self) -> float:
         """The estimated network time of one table-sized array.
 
-        It is the minimum, because a request to a peer that is busy computing also waits for that
-        peer. Counting this wait would penalize the faster worker.
+        On one host it is the minimum, because a request to a peer that is busy computing also waits
+        for that peer. Counting this wait would penalize the faster worker.
+
+        Between hosts it is the median. A push is timed without its longest wait for other workers, but
+        its other slices travel during that wait. So a single push can seem ten times too fast.
         """
-        return self._transfer.minimum
+        return self._transfer.median if self._is_remote else self._transfer.minimum
 
     def remaining(self, now: float) -> float | None:
         """Return the estimated seconds until the push, or None if no microbatch is in progress.

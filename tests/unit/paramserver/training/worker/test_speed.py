@@ -83,3 +83,10 @@ def test_transfers_that_waited_for_a_busy_peer_do_not_count() -> None:
     for seconds in (0.9, 0.1, 0.8):
         meter.record_transfer(seconds, 0.0)
     assert meter.transfer == 0.1
+
+
+def test_one_push_between_hosts_that_seemed_fast_does_not_count() -> None:
+    meter = SpeedMeter()
+    for seconds in (0.3, 0.04, 0.2):
+        meter.record_transfer(seconds, 0.0, remote=True)
+    assert meter.transfer == 0.2
