@@ -14,6 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from paramserver.base.waiting import cancel_and_wait
+from paramserver.errors import NotReady
 from scripts.benchmarks.harness.commands import Command, Event
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
@@ -46,6 +47,8 @@ LONG_EPOCHS = {"data.windows_per_epoch": 600_000}
 TRAFFIC_BATCH_SIZE = 96
 """The traffic does not depend on the batch, so its cases take a small one that 2 to 4 hosts divide."""
 TRAFFIC_PERIODS = Periods(warmup=Period(0.0, 3), window=Period(0.0, 8))
+TRAFFIC_ATTEMPTS = 3
+"""How often a round is tried in which the hosts, which may share cores, computed unequal shares."""
 HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
 """The longer warm-up lets the scheduler adapt the microbatches to the hosts' speeds."""
 RUN_SECONDS = 0.005
@@ -142,11 +145,21 @@ async def _compare(
             return await _steady_costs(run, periods, network)
 
     async def all_hosts(job: Job) -> Costs:
-        async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
-            await cluster.start()
-            last = cluster.peers[len(links) - 1].process.pid
-            async with _slowed(scenario, last), cluster.training(job) as run:
-                return await _steady_costs(run, periods, network)
+        for _ in range(TRAFFIC_ATTEMPTS):
+            async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
+                await cluster.start()
+                last = cluster.peers[len(links) - 1].process.pid
+                async with _slowed(scenario, last), cluster.training(job) as run:
+                    costs = await _steady_costs(run, periods, network)
+                    if settings.quick or not scenario.traffic:
+                        return costs
+                    examples = await _examples_by_worker(cluster)
+            # An idle host would send less. One worker's report can be a step ahead of another's.
+            share = TRAFFIC_BATCH_SIZE // len(links)
+            if len(examples) == len(links) and max(examples) - min(examples) <= share:
+                return costs
+            reporter.note(f"{scenario.name}: discarded a round with unequal shares, {examples}")
+        raise NotReady(f"{scenario.name}: the hosts did not compute equal shares in any attempt")
 
     async with open_network(links, settings.cores) as network, Children("lan", settings) as ranks:
         runs: dict[str, Measure] = {
@@ -196,6 +209,14 @@ async def _start_ddp(
         return costs
 
     return measure
+
+
+async def _examples_by_worker(cluster: Cluster) -> list[int]:
+    """Return how many examples each worker of the cluster's only run has computed."""
+    arguments = "paramserver", "status", "--json", *cluster.join_options
+    async with cluster.network.hosts[0].running(*arguments) as status:
+        (run,) = (await status.result())["runs"]
+    return [worker["examples"] for worker in run["state"]["workers"].values()]
 
 
 async def _steady_costs(run: Command, periods: Periods, network: Network) -> Costs:
