@@ -163,12 +163,11 @@ class Replay:
         if step.encoded:
             sums = {Span(*s[:2]): p for s, p in zip(step.encoded, self.source.payload, strict=True)}
             gradient = self._add_up(Span(0, step.encoded[-1].stop), sums, codec)
-        for new, old in zip(self.new[1:], self.old[1:], strict=True):
-            new[:] = old
         slice_ = self.table.new_slice(self.index, 0)
-        slice_.restore([self.old[0], *self.new[1:]], self.n, self.n)
-        slice_.bounded = True  # the state is a copy, so the optimizer need not back it up
+        slice_.restore(self.old, self.n, self.n)
+        slice_.bounded = True  # the old state is only read, so it needs no backup
         change = Change(slice_, gradient, step.scale, 0.0, self.new[0], None, *step[1:6])
+        change.new_state = tuple(self.new[1:])
         Job(update_ops(self.table, [change])).run(runners)
 
     def _add_up(self, subtree: Span, sums: dict[Span, Floats], codec: CodecRunner) -> Floats:
