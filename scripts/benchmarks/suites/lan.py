@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 
 from paramserver.base.waiting import cancel_and_wait
@@ -47,6 +48,11 @@ LONG_EPOCHS = {"data.windows_per_epoch": 600_000}
 TRAFFIC_BATCH_SIZE = 96
 """The traffic does not depend on the batch, so its cases take a small one that 2 to 4 hosts divide."""
 TRAFFIC_PERIODS = Periods(warmup=Period(0.0, 3), window=Period(0.0, 8))
+MIN_SHARE = 0.85
+"""The least part of an equal share that each host must compute, because an idle host sends less.
+
+The counts include the warm-up, and one worker's report can be two steps ahead of another's.
+"""
 TRAFFIC_ATTEMPTS = 3
 """How often a round is tried in which the hosts, which may share cores, computed unequal shares."""
 HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
@@ -154,9 +160,7 @@ async def _compare(
                     if settings.quick or not scenario.traffic:
                         return costs
                     examples = await _examples_by_worker(cluster)
-            # An idle host would send less. One worker's report can be a step ahead of another's.
-            share = TRAFFIC_BATCH_SIZE // len(links)
-            if len(examples) == len(links) and max(examples) - min(examples) <= share:
+            if len(examples) == len(links) and min(examples) >= MIN_SHARE * fmean(examples):
                 return costs
             reporter.note(f"{scenario.name}: discarded a round with unequal shares, {examples}")
         raise NotReady(f"{scenario.name}: the hosts did not compute equal shares in any attempt")
