@@ -65,19 +65,20 @@ class Finetuning:
         members = status(driver)["members"].items()
         return {name: status(member["status"])["peer"]["sent"]["bytes"] for name, member in members}
 
-    def kill_a_worker_and_finish(self, steps: int, *, restarts: int) -> None:
+    def kill_a_worker_and_finish(self, steps: int) -> None:
         os.kill(self.gate.arrived()[0], signal.SIGKILL)
         self.gate.move(steps)
         code, result = self.running.finish(PATIENCE)
         assert code == 0, self.running.stderr
         assert (result["steps"], result["examples"]) == (steps, steps * BATCH_SIZE)
-        assert (result["replaced_peers"], result["restarts"]) == (1, restarts)
+        assert (result["replaced_peers"], result["restarts"]) == (1, 0)
 
 
 @contextmanager
-def finetune(directory: Path, peers: int, steps: int, *arguments: object) -> Iterator[Finetuning]:
+def finetune(directory: Path, steps: int, *arguments: object) -> Iterator[Finetuning]:
     gate = Gate(directory / "gate", 1)
-    command = ["run", "--json", *THREADS, "--workers", peers, "--output", "run", "--shards", 1]
+    command = ["run", "--json", *THREADS, "--workers", 2, "--output", "run", "--shards", 1]
+    command += ["--set", "train.microbatches=2"]
     command += ["--set", "cluster.replicas=1", "--set", "checkpoint.every=3600", SCRIPT, *arguments]
     command += ["--steps", steps, "--batch-size", BATCH_SIZE, "--max-length", MAX_LENGTH]
     with Running("paramserver", *map(str, command), cwd=directory, **gate.env) as running:
@@ -102,9 +103,9 @@ def assert_has_final_weights(model: Any, directory: Path, names: set[str]) -> No
 
 
 def test_full(pretrained: str, text: Path, tmp_path: Path) -> None:
-    with finetune(tmp_path, 2, 3, text, "--model", pretrained) as training:
+    with finetune(tmp_path, 3, text, "--model", pretrained) as training:
         training.advance(1)
-        training.kill_a_worker_and_finish(3, restarts=0)
+        training.kill_a_worker_and_finish(3)
     saved = tmp_path / "finetuned-gpt2"
     before = mean_loss(AutoModelForCausalLM.from_pretrained(pretrained), saved, text)
     model = AutoModelForCausalLM.from_pretrained(saved)
@@ -116,12 +117,12 @@ def test_full(pretrained: str, text: Path, tmp_path: Path) -> None:
 
 
 def test_lora(pretrained: str, text: Path, tmp_path: Path) -> None:
-    with finetune(tmp_path, 1, 8, text, "--model", pretrained, "--lora") as training:
+    with finetune(tmp_path, 8, text, "--model", pretrained, "--lora") as training:
         training.advance(1)
         first = training.sent_bytes()
         training.advance(6)
         last = training.sent_bytes()
-        training.kill_a_worker_and_finish(8, restarts=1)  # no other worker has the state
+        training.kill_a_worker_and_finish(8)
     saved = tmp_path / "finetuned-gpt2"
     base = AutoModelForCausalLM.from_pretrained(pretrained)
     before = mean_loss(base, saved, text)
@@ -133,7 +134,8 @@ def test_lora(pretrained: str, text: Path, tmp_path: Path) -> None:
     assert after < before - 0.1
 
     size = sum(value.nbytes for value in adapters.values())
-    for peer in ("worker-0", "shard-0"):
-        sent = (last[peer] - first[peer]) / 5
-        print(f"{peer} sent {sent:,.0f} bytes per step, {sent / size:.3f} times the adapters")
-        assert size <= sent < 1.2 * size
+    # Each worker sends at most one gradient per step, and the shard sends the total to both.
+    for peers in (("worker-0", "worker-1"), ("shard-0",)):
+        sent = sum(last[peer] - first[peer] for peer in peers) / 5
+        print(f"{peers} sent {sent:,.0f} bytes per step, {sent / size:.3f} times the adapters")
+        assert size <= sent < 2 * 1.2 * size
