@@ -214,9 +214,7 @@ class Cluster(RuleBasedStateMachine):
             self.handle(ask)
             return
         stop = min(work.start + work.batch_size, work.stop)
-        done = [
-            (work.assignment, stop, stop - work.start, {"loss": loss(work.start, stop)}, None, None)
-        ]
+        done = [(work.assignment, stop, stop - work.start, {"loss": loss(work.start, stop)})]
         member.step += 1
         if stop == work.stop:
             self.report(member, ranges=done)
