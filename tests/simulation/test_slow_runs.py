@@ -201,11 +201,11 @@ def test_workers_recover_promptly_after_all_peers_were_frozen(
     table = TableSpec(
         size=SIZE,
         consistency="bsp",
-        microbatches=2,
+        microbatches=8,  # with fewer, the random compute times can leave a worker without any
         optimizer=Optimizer(learning_rate=1.0),
         min_slice_bytes=MIN_SLICE_BYTES,
     )
-    simulate_run(tmp_path, pause, table, work=0.2, machines=[SHARD, WORKER, WORKER])
+    simulate_run(tmp_path, pause, table, work=0.05, machines=[SHARD, WORKER, WORKER])
 
 
 def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_path: Path) -> None:
