@@ -227,7 +227,7 @@ class JaxRun(Run):
             return
         old = self.state[key := name.split(".")[2]]
         leaves = named_leaves({"run.state": {key: old}}) | {name: new}
-        self.state[key] = jax.tree.structure(old, is_variable).unflatten(leaves.values())
+        self.state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
 
     def _end_step(self) -> None:
         super()._end_step()

@@ -108,7 +108,7 @@ class LocalRounds:
     @property
     def is_due(self) -> bool:
         """True if the round has had all its steps."""
-        return self._run.step - self._first >= self._length
+        return bool(self._run.step - self._first >= self._length)
 
     def open(self) -> None:
         """Open a round, unless one is open."""

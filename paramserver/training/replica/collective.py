@@ -95,7 +95,8 @@ class Collective:
         residual: Floats | None,
     ) -> None:
         lossy = session.spec.table.compression if residual is not None else None
-        self._codec, self._residual = lossy and Codec(lossy.codec, lossy.density), residual
+        self._codec = Codec(lossy.codec, lossy.density) if lossy else None
+        self._residual = residual
         self._session, self._plan, self._call, self._buffer = session, plan, call, buffer
         self._rank, self._live = plan.members.index(session.me), session.live(plan)
         self._is_alone = len(self._live) == 1

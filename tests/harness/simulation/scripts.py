@@ -53,7 +53,7 @@ from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
 EXAMPLES, STEPS_PER_EPOCH = 12, 4
 RUN_TIMEOUT = 200.0
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
-CODECS = ("int4", "top_k", "int8", "bf16")
+CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 LIMITS = (
     ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
