@@ -78,8 +78,8 @@ def run_document() -> dict[str, Any]:
             True,
             3,
             microbatches=[
-                (0, 0, 16, {"loss": 8.0, "accuracy": 12}, None, None),
-                (0, 1, 16, {"loss": 24.0, "accuracy": 4}, None, None),
+                (0, 0, 16, {"loss": 8.0, "accuracy": 12}, None),
+                (0, 1, 16, {"loss": 24.0, "accuracy": 4}, None),
             ],
             progress=StepProgress(step=1, committed=1, plan=None),
             pushes=(0, 1, 0),

@@ -317,10 +317,10 @@ def test_shares_of_two_and_one_are_whole_subtrees_if_the_slow_worker_joined_firs
 @pytest.mark.parametrize(
     "fields",
     [
-        {"microbatches": [(2, 0, 4, SUMS, None, None)]},
-        {"microbatches": [(0, 4, 4, SUMS, None, None)]},
-        {"microbatches": [(0, -1, 4, SUMS, None, None)]},
-        {"microbatches": [(0, 0, 5, SUMS, None, None)]},
+        {"microbatches": [(2, 0, 4, SUMS, None)]},
+        {"microbatches": [(0, 4, 4, SUMS, None)]},
+        {"microbatches": [(0, -1, 4, SUMS, None)]},
+        {"microbatches": [(0, 0, 5, SUMS, None)]},
         {"progress": StepProgress(3, 3, None)},
     ],
 )

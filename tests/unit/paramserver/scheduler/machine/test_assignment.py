@@ -139,7 +139,7 @@ def test_straggler_is_calibrated_until_it_recovers() -> None:
     assert not run.step.has_work(B), "the others do not wait for it again"
     apply_event(
         run,
-        report(B, microbatches=[(0, 2, 4, SUMS, None, None)], progress=StepProgress(0, 0, 1)),
+        report(B, microbatches=[(0, 2, 4, SUMS, None)], progress=StepProgress(0, 0, 1)),
         60.0,
     )
     assert "b" in stragglers(run, 60.0), "its result was late"

@@ -24,7 +24,7 @@ def test_snapshot_preserves_bytes_infinities_and_peer_ids() -> None:
     apply_event(run, EvalStatsReceived(1, bytes(range(256))), 0.1)
     run.request_snapshot(1)
     sums = {"loss": math.inf, "bleu": -math.inf, "tiny": 5e-324}
-    done = [(step, index, 4, sums, None, None) for step in (0, 1) for index in range(4)]
+    done = [(step, index, 4, sums, None) for step in (0, 1) for index in range(4)]
     apply_event(run, report(A, microbatches=done, progress=StepProgress(2, 2, None)), 0.3)
     assert run.snapshot is not None
     assert loads(Run, dumps(run), run.spec) == run
@@ -34,7 +34,7 @@ def test_checkpoint_omits_non_finite_metrics_and_rejects_a_non_finite_loss() -> 
     run = Run(spec(), 0.0)
     start_run(run, A)
     sums = {"loss": 1.0, "bleu": math.nan}
-    done = [(0, index, 4, sums, None, None) for index in range(4)]
+    done = [(0, index, 4, sums, None) for index in range(4)]
     apply_event(run, report(A, microbatches=done, progress=StepProgress(1, 1, None)), 0.0)
     state = json.loads(json.dumps(run.progress(0.0), allow_nan=False))
     resumed = Run(run.spec, 0.0)
