@@ -254,7 +254,10 @@ class ScriptSession(Session[ScriptTask]):
                 log.warning("%s", error)
         finally:
             await cancel_and_wait(watching)
-        if failures:
+        # The last worker exits as soon as the run has ended, which is not a lack of workers.
+        status = self.result.status
+        has_ended = status == "done" or (status == "stopped" and self._stop_requested)
+        if failures and (service.has_failed or not has_ended):
             self.result.stopped_because = None
             raise failures[0]
 
