@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 20, "574f4843561c9728301b1e2ab089e0d9cec5c4881a016f06e20931cef4f27751"
+STATES = 20, "efdef9830afccb21a1dfe2d8bb467a810858467a308bd0c7f3c32cd0e8d9f04d"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
