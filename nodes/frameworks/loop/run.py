@@ -226,6 +226,8 @@ class Run(ABC):
         script = self._script
         self._require_whole_step("run.epochs()")
         with script.open_loop() as loop:
+            if script.is_catching_up and loop.index != END:
+                self._enter(loop)
             if 0 < loop.index < len(values):
                 advance_counters(iterator(), loop.index)
             while loop.index < len(values):
@@ -238,6 +240,7 @@ class Run(ABC):
                     self._end_epoch()
                 self._require_whole_step("the next epoch")
                 script.advance(loop)
+            loop.can_grow = True
 
     def _steps(self, data: Iterable[Any], iterator: Callable[[], Any]) -> Iterator[Any]:
         script = self._script
@@ -248,7 +251,7 @@ class Run(ABC):
                 return
             script.mark(loop.position)
             if script.is_catching_up or self._rounds:  # DiLoCo's last loop may have had no boundary
-                script.boundary((*loop.position, loop.index))
+                self._enter(loop)
             with contextlib.closing(self._resume_source(loop, data)) as loop.source:
                 if loop.index:
                     advance_counters(iterator(), loop.index)
@@ -259,10 +262,21 @@ class Run(ABC):
                         self._rounds.synchronize_quietly()
                     raise
             self._end_round()
+            loop.can_grow = isinstance(data, range)
             if len(loop.position) == 1:
                 self._end_epoch()
             if not self._rounds:
                 script.compare(always=self._epochs_left == 1)
+
+    def _enter(self, loop: Loop) -> None:
+        """Pass the boundary at which a loop begins, where a worker that catches up may arrive.
+
+        If a finished run is trained further, its models keep the modes that the script has just given
+        them. The code after the loop has often left them in evaluation mode.
+        """
+        script = self._script
+        with contextlib.nullcontext() if script.was_saved_in_loop else self._evaluating():
+            script.boundary((*loop.position, loop.index))
 
     def _take_steps(self, loop: Loop, source: BatchSource) -> Iterator[Any]:
         script, progress, started = self._script, self._script.progress, time.monotonic()

@@ -50,12 +50,15 @@ class Loop:
         index: The current iteration. If the loop is skipped, it is `END`.
         children: The number of loops that have begun in the current iteration.
         source: The data of a loop over steps.
+        can_grow: True once a loop over a range has run to its end. If the run is resumed with a longer
+            range, the loop goes on from there.
     """
 
     position: Position
     index: int = 0
     children: int = 0
     source: BatchSource | None = None
+    can_grow: bool = False
 
 
 @dataclass
@@ -116,6 +119,11 @@ class Script:
     def is_catching_up(self) -> bool:
         """True until a joining or resumed worker has reached the position of its saved state."""
         return self._snapshot is not None
+
+    @property
+    def was_saved_in_loop(self) -> bool:
+        """False if the state that this worker is going to load is from before or after the loops."""
+        return self._snapshot is None or bool(self._snapshot.loop["in_loop"])
 
     def prepare(
         self, objects: Sequence[object], description: Description, phase: dict[str, Any]
@@ -181,9 +189,8 @@ class Script:
         if self._snapshot is not None:
             if end == self._target:  # the run is resumed although its script had ended
                 self.boundary(end)
-            elif (
-                len(end) == 2
-            ):  # the code that follows may need the variables that the loop has set
+            elif len(end) == 2:
+                # The code that follows may need the variables that the loop has set.
                 self.state.load(self._snapshot, final=False)
             self.mark(end)
             return
@@ -191,7 +198,7 @@ class Script:
         self.mark(end)
         for position in [one for one in marks if one[-1] == END][:-MAX_ENDED_LOOPS]:
             del marks[position]
-        self._position = end
+        self._position = (*loop.position, loop.index) if loop.can_grow else end
 
     def _forget(self, prefix: Position) -> None:
         marks = self.progress.marks
@@ -244,7 +251,11 @@ class Script:
             check()
         self.before_save()
         source = self.loops[-1].source if self._position and self._position[-1] != END else None
-        tree = {"position": self._position, "progress": vars(self.progress)}
+        tree = {
+            "position": self._position,
+            "progress": vars(self.progress),
+            "in_loop": len(self.loops) > 1,
+        }
         self.state.save(path, tree | {"source": source.state() if source is not None else None})
 
     def compare(self, *, always: bool = False) -> None:

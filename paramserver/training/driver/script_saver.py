@@ -56,9 +56,10 @@ class ScriptSaver(RunSaver):
     async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
         assert self._state is not None
         file, step = self._state
+        # The script offers this state only once, so even a failure to pin its rows earns another try.
+        self._transfers += 1
 
         async def opaque_files(_: Mapping[str, Any]) -> list[Path]:
-            self._transfers += 1
             return [file]
 
         async def upload(_: Checkpoint) -> None:
