@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import traceback
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import numpy.typing as npt
@@ -183,6 +184,7 @@ async def test_transient_shard_oom_keeps_weights_bit_identical(
         return aligned(size)
 
     monkeypatch.setattr(memory, "aligned", fail_once_per_caller)
+    monkeypatch.setattr(memory, "ARENA", SimpleNamespace(allocate=fail_once_per_caller))
     result, weights = await train(recipe, tmp_path, shards=2, workers=2, device="auto")
     # Initializing the table, and applying a step. Pinning the final weights allocates nothing.
     assert {"initialize", "prepare"} <= {name for names in failed for name in names}
