@@ -201,7 +201,7 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
         (rig.push(worker="w" * 1000), ONE),
         (rig.push(), ONE[:-1]),
         (rig.push(), np.inf * ONE),
-        (PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [], [])], slices, 1.0), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [])], slices, 1.0), ONE),
         (PushSums("t", "w", 5, 0, 1, [(-1, 0, 1, None, [], [])], slices, 1.0), ONE),
         (PushSums("t", "w", 5, 0, 1, [(0, 1, -1, None, [], [])], slices, 1.0), ONE),
         (Initialize("t", [slices[0]] * len(slices)), ONE),
@@ -321,7 +321,7 @@ async def test_invalid_staging_ends_only_its_request(rig: Rig) -> None:
     )
     (first, *_), part = rig.slices(), ONE[: table.router.entry.spec.bounds[1]]
     stage = StageSums("t", "w", 5, 0, 0, 1)
-    push: Any = PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [], [])], [first], 0.0, staged=1)
+    push: Any = PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [])], [first], 0.0, staged=1)
     assert not (await rig.send(replace(stage, table="other"), part)).stored
     assert not (await rig.send(stage, part, attempt_offset=1)).stored
     assert not (await rig.send(stage, ONE, ONE, ONE)).stored

@@ -150,7 +150,7 @@ def test_only_one_concurrent_creator_sets_the_weights(client: SyncClient) -> Non
 
 
 def test_failed_create_is_rolled_back(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(size: int) -> Any:
+    def full(size: int, shared: bool = False) -> Any:
         raise Rejected("this peer has no memory")
 
     with monkeypatch.context() as patch:
