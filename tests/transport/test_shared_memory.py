@@ -149,13 +149,18 @@ def test_shared_memory_per_process_is_bounded(monkeypatch: pytest.MonkeyPatch) -
 
 @both_loops
 async def test_a_closed_connection_leaves_no_memory_and_no_descriptor() -> None:
-    def maps() -> int:
-        return Path("/proc/self/maps").read_text().count("memfd:paramserver")
+    def maps() -> list[int]:
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        inodes = [int(line.split()[4]) for line in lines if "memfd:paramserver" in line]
+        return [inode for inode in inodes if inode not in earlier]
 
-    def descriptors() -> int:
-        links = [os.readlink(path) for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
-        return sum("memfd:paramserver" in link for link in links)
+    def descriptors() -> list[int]:
+        paths = [path for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
+        inodes = [path.stat().st_ino for path in paths if "memfd:paramserver" in os.readlink(path)]
+        return [inode for inode in inodes if inode not in earlier]
 
+    earlier = set[int]()  # the segments that other tests of this process still hold
+    earlier.update(maps(), descriptors())
     gc.collect()
     gc.disable()
     try:
@@ -168,9 +173,9 @@ async def test_a_closed_connection_leaves_no_memory_and_no_descriptor() -> None:
                         await connection.request(
                             Query("x"), [body], timeout=9, into=[memoryview(body)]
                         )
-                    assert maps() == 4
-        assert maps() == 0
-        assert descriptors() == 0
+                    assert len(maps()) == 4
+        assert not maps()
+        assert not descriptors()
     finally:
         gc.enable()
 
