@@ -53,7 +53,18 @@ def _restore_gradients(parameters: Mapping[Any, Any], tree: Any) -> None:
     for name, parameter in parameters.items():
         parameter.requires_grad_(tree["requires_grad"][name])
         grad = tree["grad"].get(name)
-        parameter.grad = None if grad is None else grad.to(parameter.device)
+        parameter.grad = None if grad is None else _like(parameter, grad.to(parameter.device))
+
+
+def _like(parameter: Any, tensor: Any) -> Any:
+    """Give a loaded tensor the memory format of its parameter, such as channels last.
+
+    Fused optimizers walk through a parameter, its gradient and its state in the order of memory. With
+    different formats, they would silently pair the wrong elements.
+    """
+    if tensor.is_sparse or tensor.shape != parameter.shape or parameter.is_contiguous():
+        return tensor
+    return torch.empty_like(parameter, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
 
 
 class _Torch(Framework):
@@ -238,7 +249,7 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
         for key, value in state["state"].get(index, {}).items():
             if isinstance(value, torch.Tensor):
                 own = optimizer.state[parameter]
-                own[key] = value.to(own[key].device)
+                own[key] = _like(parameter, value.to(own[key].device))
     _restore_gradients(parameters, local)
 
 

@@ -175,3 +175,18 @@ def test_the_model_file_has_the_names_of_the_state_dict(tmp_path: Path) -> None:
     assert set(load_file(tmp_path / "model")) == {"Linear.weight", "Linear_2.weight"}
     load_model(loaded := nn.Linear(1, 1, False), tmp_path / "model")
     assert torch.equal(loaded.weight, first.weight)
+
+
+def test_a_fused_optimizer_continues_in_the_format_channels_last(tmp_path: Path) -> None:
+    def step(model: Any, optimizer: Any) -> None:
+        model(torch.linspace(0, 1, 48).view(1, 3, 4, 4)).square().mean().backward()
+        optimizer.step()
+
+    models = [nn.Conv2d(3, 2, 3).to(memory_format=torch.channels_last) for _ in range(2)]
+    donor, joiner = ((m, optim.SGD(m.parameters(), 0.1, 0.9, fused=True)) for m in models)
+    states = registered(*donor), registered(*joiner)
+    step(*donor)
+    transfer(*states, tmp_path)
+    step(*donor)
+    step(*joiner)
+    assert torch.equal(models[0].weight, models[1].weight)
