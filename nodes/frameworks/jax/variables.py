@@ -52,7 +52,7 @@ def mean_of(values: Sequence[Any], weights: Sequence[float]) -> Any:
 
 
 def are_equal(values: Sequence[Any]) -> bool:
-    """Return True if some small trees have the same bits."""
+    """Return True if some small trees are bit-identical."""
     return len({encode(value, JAX) for value in values}) == 1
 
 
