@@ -4,7 +4,8 @@ Every worker executes the whole script, with its own optimizer, and the shards a
 protocol for that is in `paramserver.training.replica`.
 
 - `loop` has the loops over epochs, steps and microbatches that a script uses. Start reading there.
-- `torch` and `jax` adapt those loops to each framework. Only these two subpackages import a framework.
+- `torch` and `jax` adapt those loops to each framework. Only these two subpackages import a framework,
+  and `adapters`, which drives the loops from libraries that have their own, such as Lightning.
 - `data` draws and splits the batches, and `state` saves and restores what a script has changed.
 - `group` is the interface between a script's loop and the other workers.
 - `worker` executes the script in a worker's process, and connects it to a peer.

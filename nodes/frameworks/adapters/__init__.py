@@ -1,0 +1,10 @@
+"""Adapters for the libraries that own a script's training loop.
+
+Each adapter drives the loops of `nodes.frameworks.torch` from the library's extension points. It is
+the only module that imports its library, and has an extra of the same name.
+
+- `transformers` implements `paramserver.transformers`, for Hugging Face's ``Trainer``.
+- `accelerate` implements `paramserver.accelerate`.
+- `lightning` implements `paramserver.lightning`.
+- `checks` has the warning and the refusals that they share.
+"""
