@@ -43,6 +43,8 @@ from paramserver.errors import InvalidDocument, VersionMismatch
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""
+MAX_ENDED_RUNS = 32
+"""The number of ended runs whose last attempt the map remembers."""
 
 REQUIRED_KEYS = ("revision", "members", "tables", "runs")
 """The keys that every release writes into a map. Keys added by later releases have defaults."""
@@ -296,6 +298,7 @@ class ClusterMap(FrozenModel):
         tables: The tables by name.
         runs: The active runs by name, the oldest first.
         queue: The runs that wait to start, in order; see `paramserver.cluster.leader.admission`.
+        ended: The name and the last attempt of the runs that ended most recently; see `last_attempt`.
         restored: The ID of ``cluster.storage`` if all tables in that storage have been added to the
             map, and otherwise None.
     """
@@ -305,6 +308,7 @@ class ClusterMap(FrozenModel):
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     runs: dict[str, RunEntry] = Field(default_factory=dict)
     queue: tuple[QueuedRun, ...] = ()
+    ended: tuple[tuple[str, Attempt], ...] = ()
     restored: str | None = None
 
     @model_validator(mode="after")
@@ -357,6 +361,15 @@ class ClusterMap(FrozenModel):
     def has_run(self, name: str, attempt: int) -> bool:
         """Return True if this attempt of a run is active."""
         return name in self.runs and self.runs[name].attempt == attempt
+
+    def last_attempt(self, name: str) -> int:
+        """Return the attempt of the active or recently ended run with this name, or else -1.
+
+        The next run with this name must take a higher number. Peers tell runs apart by name and attempt
+        alone, and a peer may skip revisions of the map. If it skipped the revision without the old run,
+        it would serve that run's weights and progress as those of the new run.
+        """
+        return self.runs[name].attempt if name in self.runs else dict(self.ended).get(name, -1)
 
     def queued(self, name: str) -> QueuedRun | None:
         """Return a run's entry in the queue, or None if it has none."""
@@ -476,7 +489,8 @@ class ClusterMap(FrozenModel):
         """Return the next revision of the map, from which an active run and its tables are removed."""
         runs = {name: entry for name, entry in self.runs.items() if name != run}
         tables = {name: e for name, e in self.tables.items() if name not in self.runs[run].tables}
-        return self.revised(tables=tables, runs=runs)
+        ended = *(one for one in self.ended if one[0] != run), (run, self.runs[run].attempt)
+        return self.revised(tables=tables, runs=runs, ended=ended[-MAX_ENDED_RUNS:])
 
     @property
     def chains(self) -> list[Chain]:

@@ -19,7 +19,7 @@ from paramserver.base import (
 )
 from paramserver.checkpoint import BEST_FILE, RunLog, open_log
 from paramserver.client import SCHEDULER_UNAVAILABLE
-from paramserver.cluster import MAX_QUEUED_RUNS, STARVED, MemberInfo
+from paramserver.cluster import MAX_QUEUED_RUNS, STARVED, ClusterMap, MemberInfo, read_map
 from paramserver.cluster.messages import Probe
 from paramserver.config import RunSpec
 from paramserver.errors import (
@@ -343,8 +343,7 @@ class Driver:
                 )
             else:
                 # An attempt that died before its first checkpoint may still be there, half restored.
-                earlier = (previous, self._peer.view.map.runs.get(name))
-                last = max((one.attempt for one in earlier if one is not None), default=-1)
+                last = max(await self._last_attempt(), previous.attempt if previous else -1)
                 spec = self._spec.model_copy(update={"attempt": max(self._spec.attempt, last + 1)})
             try:
                 await records.replace_config(name, spec.model_dump(mode="json"), document)
@@ -364,6 +363,12 @@ class Driver:
             elif self.plan.tenure:  # only now does a successor know that it needs the checkpoint
                 checkpoint = self.plan.resume.checkpoint
                 echo(f"resuming from {checkpoint.directory}, at step {checkpoint.step}")
+
+    async def _last_attempt(self) -> int:
+        """Return the run's last attempt in the cluster map, which this peer may not have yet."""
+        document, name = await self._peer.coordinator.records.map_document(), self._spec.name
+        maps = self._peer.view.map, document.parse(read_map) if document is not None else None
+        return max(one.last_attempt(name) for one in maps if isinstance(one, ClusterMap))
 
     def _check_tenure(self) -> None:
         """Raise `LockLost` if another driver has taken the run over."""

@@ -376,3 +376,19 @@ async def test_a_new_run_does_not_inherit_the_best_model_of_a_killed_one(tmp_pat
     async with row_cluster(1, 1) as cluster:
         await cluster.train(RowTask(epochs=1).plan(), tmp_path)
     assert (tmp_path / "best-epoch-9.safetensors").is_file()
+
+
+async def test_a_shard_that_misses_the_end_of_a_run_does_not_take_the_next_one_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both runs have the same name and table. The second one must train too."""
+    steps: list[int] = []
+    async with row_cluster(1, 1, steps.append) as cluster:
+        (shard,) = cluster.shards
+        apply = shard._apply_map
+        monkeypatch.setattr(shard, "_apply_map", lambda group, new: new.runs and apply(group, new))
+        for output in ("first", "second"):
+            steps.clear()
+            result = await cluster.train(RowTask(1).plan(), tmp_path / output)
+            assert (result.status, len(set(steps))) == ("done", STEPS_PER_EPOCH)
+            await until(lambda: not cluster.host.view.map.runs)
