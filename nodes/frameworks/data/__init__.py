@@ -5,19 +5,23 @@ imports no framework; `nodes.frameworks.torch.loading` adds PyTorch's ``DataLoad
 
 - `sources` iterates over the data, and returns to a position in it. Start reading here.
 - `batches` splits a collated batch into microbatches.
+- `accumulation` makes one step of several batches.
 - `probes` summarizes a batch, so that workers with different data can be told apart.
 """
 
-from nodes.frameworks.data.batches import Part, StepExamples, split_batch
+from nodes.frameworks.data.accumulation import AccumulatingSource
+from nodes.frameworks.data.batches import Part, StepExamples, Uncollated, split_batch
 from nodes.frameworks.data.probes import Probe, probe_repeated, summarize
 from nodes.frameworks.data.sources import BatchSource, Predict, check_data, open_source
 
 __all__ = [
+    "AccumulatingSource",
     "BatchSource",
     "Part",
     "Predict",
     "Probe",
     "StepExamples",
+    "Uncollated",
     "check_data",
     "open_source",
     "probe_repeated",

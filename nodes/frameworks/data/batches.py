@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple, Protocol
 
 from nodes.frameworks.data.probes import Probe, children, summarize
-from nodes.frameworks.state import Framework
+from nodes.frameworks.state import Framework, Generators
 from paramserver.errors import UserError
 
 _SCALARS = (str, bytes, numbers.Number, enum.Enum, os.PathLike, type(None))
@@ -52,9 +52,32 @@ class StepExamples(Protocol):
         """Summarize the whole batch, as loaded under ``seed``. This may load it several times."""
 
 
+class Uncollated:
+    """A batch that is split first and collated then, because its rows would not be its examples."""
+
+    def __init__(self, collate: Callable[[Any], Any], examples: list[Any]) -> None:
+        self.collate, self.examples = collate, examples
+
+
 def split_batch(batch: Any, framework: Framework) -> StepExamples:
-    """Return the examples of a batch that is already collated."""
-    return _Collated(batch, framework)
+    """Return the examples of a batch that is already collated, or of an `Uncollated` one."""
+    return (_Listed if isinstance(batch, Uncollated) else _Collated)(batch, framework)
+
+
+class _Listed:
+    def __init__(self, batch: Uncollated, framework: Framework) -> None:
+        self._batch, self._generators = batch, Generators(framework)
+        self._probe = summarize(batch.examples, framework)
+        self.count, self.checksum = len(batch.examples), self._probe.checksum or 0
+
+    def probe(self, seed: int) -> Probe:
+        return self._probe
+
+    def load(self, part: Part) -> Any:
+        # A collator may change its examples, and an example may be loaded again.
+        examples = [copy.copy(one) for one in self._batch.examples[part.start : part.stop]]
+        with self._generators.seeded(part.seed):
+            return self._batch.collate(examples)
 
 
 class _Collated:

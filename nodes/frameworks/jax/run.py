@@ -178,10 +178,10 @@ class JaxRun(Run):
         if (loop := (place, self._passes)) in self._structures:
             self._structure = self._structures[loop]
             return
-        self._structure, parts = None, self._parts(batch.size)
-        for index in range(parts):  # the body may skip some microbatches
+        self._structure = None
+        for span in self._spans(batch.sizes):  # the body may skip some microbatches
             gradients, results = self._gradients(), []
-            part = self._pieces(self.step, batch.size, parts, index)[0]
+            part = self._pieces(self.step, span)[0]
             for _ in range(2):
                 done = yield from batch.probe(part, gradients)
                 results.append(

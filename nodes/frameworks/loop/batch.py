@@ -11,8 +11,10 @@ from __future__ import annotations
 import logging
 import math
 import sys
+from bisect import bisect
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -46,6 +48,7 @@ class _Record(NamedTuple):
     calls: int
     is_invalid: bool
     tree: Any
+    output: Any
 
 
 class Batch:
@@ -57,10 +60,15 @@ class Batch:
 
     Attributes:
         size: The number of examples in the whole step.
+        sizes: The number of examples in each of the step's batches, of which there are several with
+            ``run.steps(loader, accumulate=N)``.
+        outputs: After a loop, the `Microbatch.output` of each of the step's microbatches, in order.
     """
 
     def __init__(self, run: Run, examples: StepExamples, *, compares_content: bool) -> None:
         self.size = examples.count
+        self.sizes: Sequence[int] = getattr(examples, "counts", [self.size])
+        self.outputs: list[Any] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
         self._loaded: dict[Part, Any] = {}
@@ -94,9 +102,10 @@ class Batch:
         yield from run._rehearse(self, place)
         # What earlier steps have shown about this loop. All workers know the same.
         known = run._phase["places"].setdefault(place, {"calls": 0, "unit": 1.0, "probed": False})
-        parts, gradients, rounds = run._parts(self.size), run._gradients(), run._rounds
+        self._spans = run._spans(self.sizes)
+        parts, gradients, rounds = len(self._spans), run._gradients(), run._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
-        examples = sum(self.size * (i + 1) // parts - self.size * i // parts for i in own)
+        examples = sum(len(self._spans[i]) for i in own)
         whole = (
             self.size / examples if rounds else 1.0
         )  # scales a local step's sums up to the step's
@@ -110,6 +119,7 @@ class Batch:
             gradients.apply(total.arrays, scale, [record.tree for record in records])
         finally:
             gradients.close()
+        self.outputs = [record.output for record in records]
         self._metrics = weighted_means(({**r.metrics, "loss": r.means}, r.weight) for r in counted)
         self._metrics["loss"] = self._metrics.get("loss", 0.0) + whole * sum(
             r.sums for r in records
@@ -191,8 +201,7 @@ class Batch:
         run, framework = self._run, self._script.framework
         while not isinstance(work := _next(collective), Total):
             pieces = [
-                run._pieces(self._step, self.size, parts, i)
-                for i in indices[work.start : work.stop]
+                run._pieces(self._step, self._spans[i]) for i in indices[work.start : work.stop]
             ]
             send = partial(gradients.send, collective)
             sums, notes = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send), []
@@ -211,7 +220,9 @@ class Batch:
 
     def _microbatch(self, part: Part, unit: float, calls: int) -> Microbatch:
         seed = self._run._seed(part.seed, self._run._passes)
-        return Microbatch(part.stop - part.start, seed, unit, calls)
+        examples, number = part.stop - part.start, bisect([*accumulate(self.sizes)], part.start)
+        size = self.sizes[min(number, len(self.sizes) - 1)]
+        return Microbatch(examples, seed, unit, calls, fraction=examples / max(size, 1))
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. They are kept until the step ends."""
@@ -246,7 +257,7 @@ class Batch:
         numbers could make a mean look like a sum once, so a second seed must confirm the result.
         """
         least = 2 * self._run._min_examples
-        if (examples := max(examples, least)) > self.size:
+        if (examples := max(examples, least)) > self.sizes[0]:
             return
         for seed in range(2):
             losses = []
@@ -267,7 +278,8 @@ def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
     weight = done.weight if done.weight is not None else done.examples
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
-    return weight, float(done.means), float(done.sums), metrics, done.calls, is_invalid, tree
+    losses = float(done.means), float(done.sums)
+    return weight, *losses, metrics, done.calls, is_invalid, tree, done.output
 
 
 def _next(collective: Collective) -> Span | Total:

@@ -10,12 +10,14 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
 import xxhash
 
 from nodes.frameworks.data import (
+    AccumulatingSource,
     BatchSource,
     Part,
     Predict,
@@ -50,8 +52,10 @@ CHECKPOINT_AFTER = 30.0
 class Iterations(Generic[T]):
     """A loop of the run. It has a length if its data has one, which progress bars use."""
 
-    def __init__(self, start: Callable[[Callable[[], Any]], Iterator[T]], data: object) -> None:
-        self._start, self._data = start, data
+    def __init__(
+        self, start: Callable[[Callable[[], Any]], Iterator[T]], length: Callable[[], int]
+    ) -> None:
+        self._start, self._length = start, length
 
     def __iter__(self) -> Iterator[T]:
         # The reference is weak, so that `break` closes the iterator at once.
@@ -60,7 +64,7 @@ class Iterations(Generic[T]):
         return iterator
 
     def __len__(self) -> int:
-        return len(self._data)  # type: ignore[arg-type]  # a TypeError is the usual answer
+        return self._length()  # without a length, a TypeError is the usual answer
 
 
 class IsMain:
@@ -141,20 +145,28 @@ class Run(ABC):
     def epochs(self, epochs: int | Sequence[int]) -> Iterations[int]:
         """Iterate over ``range(epochs)`` or a given range. A joining worker skips finished epochs."""
         values = range(epochs) if isinstance(epochs, int) else epochs
-        return Iterations(lambda iterator: self._epochs(values, iterator), values)
+        return Iterations(lambda iterator: self._epochs(values, iterator), values.__len__)
 
-    def steps(self, data: int | Iterable[Any]) -> Iterations[Any]:
+    def steps(
+        self, data: int | Iterable[Any], *, accumulate: int = 1, start: int = 0
+    ) -> Iterations[Any]:
         """Iterate over the steps of one pass over ``data``. A joining worker skips the finished steps.
 
         Args:
             data: A data loader or any other iterable, whose batches are those of whole steps. For a
                 number or a range, the loop yields integers, and `split` takes each step's batch.
+            accumulate: The number of batches in a step, as in gradient accumulation. Each batch has
+                its own microbatches, so their number is rounded up to a multiple of this one.
+            start: The number of steps to skip, for a script that resumes from its own checkpoint.
 
         Returns:
             An iterable with a `Batch` for each batch of ``data``.
         """
         data = range(data) if isinstance(data, int) else data
-        return Iterations(lambda iterator: self._steps(data, iterator), data)
+        if accumulate < 1 or start < 0 or (accumulate > 1 and isinstance(data, range)):
+            raise UserError("run.steps() needs start >= 0, and accumulate >= 1 with batches")
+        steps = partial(self._steps, data, accumulate, start)
+        return Iterations(steps, lambda: max(-(-len(data) // accumulate) - start, 0))  # type: ignore[arg-type]
 
     def split(self, batch: Any) -> Batch:
         """Return the `Batch` for examples that the script has drawn itself, the same in all workers.
@@ -242,7 +254,9 @@ class Run(ABC):
                 script.advance(loop)
             loop.can_grow = True
 
-    def _steps(self, data: Iterable[Any], iterator: Callable[[], Any]) -> Iterator[Any]:
+    def _steps(
+        self, data: Iterable[Any], accumulate: int, start: int, iterator: Callable[[], Any]
+    ) -> Iterator[Any]:
         script = self._script
         self._require_whole_step("run.steps()")
         self._end_round()
@@ -252,9 +266,13 @@ class Run(ABC):
             script.mark(loop.position)
             if script.is_catching_up or self._rounds:  # DiLoCo's last loop may have had no boundary
                 self._enter(loop)
-            with contextlib.closing(self._resume_source(loop, data)) as loop.source:
-                if loop.index:
-                    advance_counters(iterator(), loop.index)
+            with contextlib.closing(
+                self._resume_source(loop, data, accumulate, start)
+            ) as loop.source:
+                if loop.index > start:
+                    advance_counters(iterator(), loop.index - start)
+                while loop.index < start and loop.source.next() is not None:
+                    loop.index += 1
                 try:
                     yield from self._take_steps(loop, loop.source)
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
@@ -310,22 +328,33 @@ class Run(ABC):
             is_worth = len(loop.position) > 1 or time.monotonic() - started > CHECKPOINT_AFTER
             script.boundary((*loop.position, loop.index), checkpoint=is_last and is_worth)
 
-    def _resume_source(self, loop: Loop, data: Iterable[Any]) -> BatchSource:
+    def _resume_source(
+        self, loop: Loop, data: Iterable[Any], accumulate: int, start: int
+    ) -> BatchSource:
         """Open the data of a loop, at the loop's current index."""
-        script, first = self._script, self.step - loop.index
+        script, first = self._script, self.step - max(loop.index, start)
 
         def predict(index: int, count: int) -> list[Part]:
-            parts = self._parts(count)
-            own = script.group.share(parts)
-            return [part for i in own for part in self._pieces(first + index, count, parts, i)]
+            step, offset = first + index // accumulate, index % accumulate * count
+            spans = self._spans([count] * accumulate)
+            return [
+                Part(part.start - offset, part.stop - offset, part.seed)
+                for i in script.group.share(len(spans))
+                for part in self._pieces(step, spans[i])
+                if offset <= part.start < offset + count
+            ]
+
+        def open_data() -> Any:
+            source = self._open_source(data, predict)
+            return AccumulatingSource(source, accumulate) if accumulate > 1 else source
 
         if isinstance(data, range):
             return _Numbers(data, loop.index)  # type: ignore[return-value]
         if not loop.index:
-            return self._open_source(data, predict)
+            return open_data()  # type: ignore[no-any-return]
         now = script.generators.get()
         script.generators.set(script.progress.marks[loop.position][0])
-        source = self._open_source(data, predict)
+        source: BatchSource = open_data()
         source.restore(script.saved_source)
         script.generators.set(now)
         return source
@@ -373,14 +402,18 @@ class Run(ABC):
     def _seed(self, *keys: object) -> int:
         return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
 
-    def _parts(self, examples: int) -> int:
-        """Return the number of microbatches of a step. A short step may have fewer than the others."""
+    def _spans(self, counts: Sequence[int]) -> list[Span]:
+        """Return the microbatches of a step whose batches have these sizes. A short one has fewer."""
         wanted = self._description.microbatches or self._script.group.microbatches
-        return max(min(wanted, examples // self._min_examples), 1)
+        spans, start = list[Span](), 0
+        for count in counts:
+            parts = min(-(-wanted // len(counts)), count // self._min_examples)
+            spans += Span(start, start + count).split(max(parts, 1))
+            start += count
+        return spans
 
-    def _pieces(self, step: int, examples: int, parts: int, index: int) -> list[Part]:
-        """Return the examples of microbatch ``index``, in as many pieces as this worker needs."""
-        span = Span(examples * index // parts, examples * (index + 1) // parts)
+    def _pieces(self, step: int, span: Span) -> list[Part]:
+        """Return the examples of a microbatch, in as many pieces as this worker needs."""
         count = -(-len(span) // self._max_examples) if self._max_examples else 1
         pieces = span.split(max(min(count, len(span) // self._min_examples), 1))
         return [Part(one.start, one.stop, self._seed(step, one.start)) for one in pieces]

@@ -56,6 +56,8 @@ class Microbatch:
         expected_calls: The number of losses that the body has had in earlier steps, or 0 if unknown.
             During the last one's backward pass, finished arrays may already be added and sent.
         is_probe: True if only the loss is needed, because the run checks whether it is a mean.
+        fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
+        output: A small tree that an adapter sets, and that every worker gets in `Batch.outputs`.
         calls: The number of losses so far.
         weight: The number by which the summed loss was divided, or None before the first loss.
         means: The sum of the losses that are means over the microbatch.
@@ -70,6 +72,8 @@ class Microbatch:
     unit: float = 1.0
     expected_calls: int = 0
     is_probe: bool = False
+    fraction: float = 1.0
+    output: Any = None
     calls: int = 0
     weight: float | None = None
     means: Any = 0.0

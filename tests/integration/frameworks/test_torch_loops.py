@@ -43,3 +43,20 @@ def test_a_worker_that_starts_at_a_boundary_ends_with_the_same_bits(
         torch.testing.assert_close(
             found, expected, rtol=0, atol=0, msg=f"boundary {index}: {{}}".format
         )
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_step_of_several_batches_splits_each_of_them(workers: int, tmp_path: Path) -> None:
+    def steps(group: SavingGroup) -> list[Any]:
+        with new_script(group):
+            run = paramserver.torch.prepare(torch.nn.Linear(1, 1), microbatches=3)
+            data = torch.utils.data.DataLoader(range(25), 4, num_workers=workers)
+            loop = run.steps(data, accumulate=2, start=1)
+            assert len(loop) == 3
+            return [(i, [x.tolist() for x in batch]) for i, batch in enumerate(loop)]
+
+    group = SavingGroup(tmp_path)
+    second = [[16, 17], [18, 19], [20, 21], [22, 23]]
+    expected = [(0, [[8, 9], [10, 11], [12, 13], [14, 15]]), (1, second), (2, [[24]])]
+    assert steps(group) == expected
+    assert steps(SavingGroup(start=group.saved[1])) == expected[1:]

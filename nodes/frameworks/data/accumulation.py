@@ -1,0 +1,52 @@
+"""Makes one step of several batches, as a library does that accumulates gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any
+
+from nodes.frameworks.data.batches import Part, StepExamples
+from nodes.frameworks.data.probes import Probe
+from nodes.frameworks.data.sources import BatchSource
+
+
+class JoinedBatches:
+    """The examples of consecutive batches; see `StepExamples`. A part lies within one of them.
+
+    Attributes:
+        counts: The number of examples in each batch.
+    """
+
+    def __init__(self, batches: Sequence[StepExamples]) -> None:
+        self._batches, self.counts = batches, [batch.count for batch in batches]
+        self.count = sum(self.counts)
+        self.checksum = hash(tuple(batch.checksum for batch in batches)) % (1 << 63)
+
+    def load(self, part: Part) -> Any:
+        """Return a collated microbatch."""
+        start, stop, seed = part
+        for batch in self._batches:
+            if start < batch.count:
+                break
+            start, stop = start - batch.count, stop - batch.count
+        assert stop <= batch.count
+        return batch.load(Part(start, stop, seed))
+
+    def probe(self, seed: int) -> Probe:
+        """Summarize the first batch."""
+        return self._batches[0].probe(seed)
+
+
+class AccumulatingSource:
+    """Stands in for a `BatchSource`, and draws ``batches`` of its batches for each step."""
+
+    def __init__(self, source: BatchSource, batches: int) -> None:
+        self._source, self._batches = source, batches
+        self.length = source.length and -(-source.length // batches)
+        self.state, self.restore, self.close = source.state, source.restore, source.close
+
+    def next(self) -> JoinedBatches | None:
+        """Draw the next step's batches, or return None at the end. The last step may have fewer."""
+        batches = list(islice(iter(self._source.next, None), self._batches))
+        return JoinedBatches(batches) if batches else None
