@@ -232,7 +232,8 @@ class _Content:
             _workers_text(run),
         ]
         rate = Text(f"lr {run['learning_rate']:.4g}")
-        if len(_wrap([*fields, rate], width)) == 1:
+        # A script's rate is 0 if its framework does not expose it.
+        if run["learning_rate"] and len(_wrap([*fields, rate], width)) == 1:
             fields.insert(-1, rate)
         for row in _wrap(fields, width):
             line = Text(INDENT, no_wrap=True, overflow="ellipsis")

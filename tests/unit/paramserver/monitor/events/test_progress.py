@@ -139,6 +139,12 @@ def test_bar_fits_and_fills_the_width() -> None:
         assert all(len(line) <= width for line in render(content, width)), width
 
 
+def test_bar_leaves_out_an_unknown_learning_rate() -> None:
+    content = _Content()
+    content.run = state(learning_rate=0.0)
+    assert "lr " not in "".join(render(content, 120))
+
+
 def test_bar_counts_its_rows_after_a_resize() -> None:
     content = _Content()
     content.run = state()
