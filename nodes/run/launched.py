@@ -100,6 +100,8 @@ class LaunchedPeers:
     ) -> None:
         self._min_shards = cluster.shard_count if own else 1
         self._min_workers, timeout = cluster.worker_count, cluster.recovery_timeout
+        # In an existing cluster, the user may start further workers, and let the run wait for them.
+        self._awaited = 1 if own else cluster.min_workers
         self._peers, self._peer = launch.peers, peer
         job, workers = launch.peers.job, launch.peers.workers
         self.supervisor = Supervisor(
@@ -118,10 +120,15 @@ class LaunchedPeers:
 
     def spec(self, plan: Plan[Task]) -> RunSpec:
         """Return the run's specification, which lets it start once enough of its peers have joined."""
-        build = partial(plan.spec, min_workers=self._min_workers, min_shards=self._min_shards)
-        spec = build(workers=self._min_workers)
+        least = max(self._min_workers, self._awaited)
+        build = partial(plan.spec, min_workers=least, min_shards=self._min_shards)
+        spec = build(workers=least)
         # A fixed number of microbatches must leave one for each peer that may come.
-        return spec if spec.elastic_microbatches else build(workers=len(self._peers.workers))
+        return (
+            spec
+            if spec.elastic_microbatches
+            else build(workers=max(len(self._peers.workers), least))
+        )
 
     def begin_attempt(self, driver: Driver) -> None:
         """Set how many workers and shards the driver waits for before it starts or restarts training.
@@ -132,7 +139,7 @@ class LaunchedPeers:
         gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
         workers = min(max(len(peers.workers - gone), 1), self._min_workers)
         shards = min(max(len(peers.shards - gone), 1), self._min_shards)
-        driver.require_peers(workers=workers, shards=shards)
+        driver.require_peers(workers=max(workers, self._awaited), shards=shards)
         self.supervisor.needed = workers, shards
 
     def observe(self, state: RunDocument) -> None:

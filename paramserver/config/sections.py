@@ -216,7 +216,8 @@ class ClusterConfig(Section):
             behind a slow link.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default 500 kB or more. Smaller slices spread a small model over more shards.
-        min_workers: The number of workers that a run waits for before it starts.
+        min_workers: The number of workers that a run on an existing cluster waits for before it
+            starts. A script also waits for all workers that it launches itself.
         max_workers: The most workers that a run gets. A run that starts its own peers requests this
             many, begins as soon as ``peers`` or ``workers`` of them are ready, and grows as the others
             arrive; ``--peers 2:8`` sets both keys. On a standing cluster the default is no limit.

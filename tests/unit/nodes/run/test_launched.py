@@ -1,0 +1,24 @@
+"""The number of workers for which a run with launched peers waits."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from nodes.run.launched import LaunchedPeers
+from paramserver.config.sections import ClusterConfig
+
+
+@pytest.mark.parametrize(("least", "own", "awaited"), [(3, False, 3), (1, False, 2), (3, True, 2)])
+def test_min_workers_applies_in_an_existing_cluster(least: int, own: bool, awaited: int) -> None:
+    launch, plan, driver = mock.MagicMock(), mock.Mock(), mock.Mock()
+    launch.peers.workers, launch.peers.shards = frozenset("ab"), frozenset()
+    cluster = ClusterConfig(workers=2, min_workers=least)
+    with mock.patch("nodes.run.launched.Supervisor", return_value=mock.Mock(gone={})):
+        peers = LaunchedPeers(cluster, launch, mock.MagicMock(), mock.Mock(), own=own)
+    peers.spec(plan)
+    peers.begin_attempt(driver)
+    assert plan.spec.call_args.kwargs["min_workers"] == awaited
+    assert driver.require_peers.call_args.kwargs["workers"] == awaited
+    assert peers.supervisor.needed == (2, 1)
