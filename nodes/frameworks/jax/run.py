@@ -220,6 +220,11 @@ class JaxRun(Run):
                 tensors[name] = value, "buffer"
         return tensors
 
+    def _optimizer_state(self, parameter: Any) -> Iterator[tuple[str, Any]]:
+        for name, leaf in named_leaves(self._tree).items():
+            if (is_kind(leaf, "OptState") or "opt_state" in name) and JAX.is_tensor(value_of(leaf)):
+                yield name, value_of(leaf)
+
     def _assign(self, name: str, tensor: Any, values: Any) -> None:
         new = JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)
         if is_variable(leaf := named_leaves(self._tree)[name]):

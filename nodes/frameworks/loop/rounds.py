@@ -11,13 +11,16 @@ So `Batch.metrics` are the means of the last round, which all workers know.
 
 from __future__ import annotations
 
+import heapq
 import logging
+import math
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import xxhash
+from numpy.linalg import norm
 
 from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
@@ -39,6 +42,8 @@ ModelTensors = dict[str, tuple[Any, TensorRole]]
 _Sums = dict[str, tuple[float, float]]
 
 SAME_PATH = "in DiLoCo, leave a loop only on batch.loss or batch.metrics, which all workers share"
+MAX_COPY_DISTANCE = 0.2
+"""An optimizer's state is a copy of a parameter if they differ by less than this part of its norm."""
 
 
 class OuterOptimizer:
@@ -119,6 +124,22 @@ class LocalRounds:
             }
             self._first, self._path, self._examples, self._due = self._run.step, 0, 0, 0
             self._sums, self._probe = {}, None
+        elif self._run.step == 1:  # some copies move away from the weights later
+            self._refuse_copies(self._run._tensors())
+
+    def _refuse_copies(self, tensors: ModelTensors) -> None:
+        """Raise `UserError` if an optimizer keeps the largest parameter in its state too."""
+        read = self._script.framework.to_numpy
+        trained = [one for one, role in tensors.values() if role == "trained"]
+        for parameter in heapq.nlargest(1, trained, key=lambda one: math.prod(one.shape)):
+            for name, state in self._run._optimizer_state(parameter):
+                weights = read(parameter)
+                is_alike = state.shape == parameter.shape and weights.size > 1
+                if is_alike and norm(read(state) - weights) < MAX_COPY_DISTANCE * norm(weights):
+                    raise UserError(
+                        f"{name} is a copy of the weights, which would undo each round of DiLoCo: "
+                        "use float32 parameters, and an optimizer that updates them directly"
+                    )
 
     def begin_microbatches(self, parts: int) -> Sequence[int]:
         """Return the microbatches that this worker computes. Its optimizer needs at least one."""
@@ -167,7 +188,7 @@ class LocalRounds:
         if (start := self._start) is None:
             return
         run, script, self._start = self._run, self._script, None
-        tensors = run._tensors()
+        self._refuse_copies(tensors := run._tensors())
         now = {name: script.framework.to_numpy(one) for name, (one, _) in tensors.items()}
         for name, values in now.items():
             if name not in start or start[name].shape != values.shape:

@@ -278,6 +278,8 @@ class Run(ABC):
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
                     if self._rounds and self._open_batch is None and loop in script.loops:
                         self._rounds.synchronize_quietly()
+                    if len(loop.position) == 1 and loop in script.loops:
+                        self._end_epoch()
                     raise
             self._end_round()
             loop.can_grow = isinstance(data, range)
@@ -490,6 +492,10 @@ class Run(ABC):
     @abstractmethod
     def _assign(self, name: str, tensor: Any, values: Any) -> None:
         """Give one of the `_tensors` the values of a NumPy array."""
+
+    def _optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:
+        """Yield the name and value of each tensor that an optimizer may keep for one of `_tensors`."""
+        return ()
 
     def _evaluating(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()

@@ -220,6 +220,13 @@ class TorchRun(Run):
                     tensors[f"{prefix}.{name}"] = buffer, "buffer"
         return tensors
 
+    def _optimizer_state(self, parameter: Any) -> Iterator[tuple[str, Any]]:
+        for one in self._optimizers:
+            if not isinstance(one, torch.optim.ASGD):  # which never applies its average
+                for key, value in one.state.get(parameter, {}).items():
+                    if TORCH.is_tensor(value):
+                        yield f"the state {key!r} of {type(one).__name__}", value
+
     def _assign(self, name: str, tensor: Any, values: Any) -> None:
         tensor.detach().copy_(torch.from_numpy(values))
 

@@ -255,7 +255,10 @@ class RunSpec(FrozenModel):
             )
         settings = self.recipe.get("settings") if self.runs_script else None
         if isinstance(settings, dict) and settings.get("mode") == "diloco":
-            return "DiLoCo is not bit-identical: its result depends on the workers and their shares"
+            return (
+                "DiLoCo is not bit-identical: its result depends on the workers and their shares, "
+                "and a lost worker's examples of the current round are not trained again"
+            )
         if self.table.compression is not None:
             return (
                 "compression is not bit-identical across clusters and failures: each worker keeps "

@@ -18,6 +18,7 @@ from torch import nn, optim
 from torch.nn.functional import cross_entropy
 
 import paramserver.torch
+from paramserver.errors import UserError
 from tests.harness.gate import Gate
 from tests.harness.process import Running
 from tests.harness.scripts import PATIENCE, THREADS, outer_momenta, script_with, train
@@ -67,6 +68,30 @@ def test_the_outer_optimizer_matches_a_reference(create: Callable[[Any], Any]) -
                     run.backward(cross_entropy(model(x), y))
                 optimizer.step()
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=1e-5, rtol=1e-4)
+
+
+class WithMasterWeights(optim.SGD):
+    """Updates float32 copies of the parameters."""
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        for parameter in self.param_groups[0]["params"]:
+            master = self.state[parameter].setdefault("master", parameter.float())
+            parameter.copy_(master.sub_(0.1 * parameter.grad))
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_an_optimizer_with_master_weights_is_refused(steps: int) -> None:
+    def script() -> None:
+        model = nn.Linear(4, 3, dtype=torch.bfloat16)
+        run = paramserver.torch.prepare(model, optimizer := WithMasterWeights(model.parameters()))
+        for batch in run.steps([torch.randn(8, 4, dtype=torch.bfloat16)] * steps):
+            for x in batch:
+                run.backward(model(x).mean())
+            optimizer.step()
+
+    with script_with(*DILOCO), pytest.raises(UserError, match="'master' of WithMasterWeights"):
+        script()
 
 
 SCRIPT = """

@@ -207,6 +207,18 @@ def test_workers_that_begin_a_round_with_different_weights_are_refused(tmp_path:
         Cluster(tmp_path).run(script)["a"].result()
 
 
+def test_a_loop_that_ends_with_a_break_counts_as_an_epoch(tmp_path: Path) -> None:
+    def script(name: str) -> int:
+        run = NumpyRun(Model(2))
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.backward(1.0, x.mean(0))
+            break
+        return run._script.progress.epochs
+
+    assert Cluster(tmp_path).run(script)["a"].result() == 1
+
+
 def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
     def script(name: str) -> Any:
         return train(lambda run, _: name == "b" and run._model.weights.fill(np.nan))
