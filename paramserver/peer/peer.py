@@ -471,11 +471,11 @@ class Peer:
         self.runs.reconcile(cluster_map, group)
 
     def _address_of(self, name: str) -> str | None:
-        """Return a member's address, unless it may be a loopback address of another machine."""
+        """Return a member's address, or "" if it may be a loopback address of another machine."""
         member = self.coordinator.members.current.get(name)
-        if member is None or (is_local(member.address) and not is_local(self.address)):
+        if member is None:
             return None
-        return member.address
+        return "" if is_local(member.address) and not is_local(self.address) else member.address
 
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()

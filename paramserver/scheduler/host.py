@@ -72,7 +72,8 @@ class SchedulerHost:
         link_monitor: Notified when the successor in a run's chain is unreachable.
         timeout: Seconds after which a wait rechecks its condition.
         clock: Returns monotonic seconds.
-        address_of: Returns the address at which a worker can be probed, by name, or None.
+        address_of: Returns the address at which a worker can be probed, by name. That is empty if
+            there is none, and None if the worker is no longer a member of the cluster.
     """
 
     me: PeerId
@@ -84,7 +85,7 @@ class SchedulerHost:
     _: KW_ONLY
     timeout: float
     clock: Clock = time.monotonic
-    address_of: Callable[[str], str | None] = lambda _: None
+    address_of: Callable[[str], str | None] = lambda _: ""
 
     def __post_init__(self) -> None:
         self._hosted: dict[str, _HostedRun] = {}

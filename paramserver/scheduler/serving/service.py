@@ -102,7 +102,8 @@ class SchedulerService:
         pool: Connections to shards and workers.
         view: The current cluster map.
         clock: Returns monotonic seconds.
-        address_of: Returns the address at which a worker can be probed, by name, or None.
+        address_of: Returns the address at which a worker can be probed, by name. That is empty if
+            there is none, and None if the worker is no longer a member of the cluster.
     """
 
     def __init__(
@@ -112,7 +113,7 @@ class SchedulerService:
         view: MapView,
         *,
         clock: Clock = time.monotonic,
-        address_of: Callable[[str], str | None] = lambda _: None,
+        address_of: Callable[[str], str | None] = lambda _: "",
     ) -> None:
         self.spec = spec = replicated.spec
         self._replicated = replicated
@@ -282,6 +283,11 @@ class SchedulerService:
         suspects = [peer for peer in removed if peer.id in self.run.workers.active]
         self.suspect(suspects)
         await asyncio.gather(*map(self._probe, suspects))
+        connected = {peer for _, peer in self._watched}
+        for worker in [peer for peer in self.run.workers.active if peer not in connected]:
+            if self._address_of(worker.name) is None:  # its session has ended
+                self.handle(Disconnected(*worker))
+            self._disconnected.put_nowait(worker)
 
     async def _probe(self, peer: Member) -> None:
         """Treat a worker as disconnected unless its peer responds to a probe."""
@@ -313,17 +319,26 @@ class SchedulerService:
 
         This is needed for workers that hold no slices. If a worker is also a shard, the leader removes
         it from its chains, which has the same effect.
+
+        A worker is probed for as long as it has no connection whose closing would reveal its death.
+        After a failover, that is true of every worker until its first report.
         """
 
         async def probe(peer: PeerId, address: str) -> None:
-            if await has_exited(self._pool, peer.name, address):
-                self.handle(Suspected(*peer))
-                self.handle(Tick())
+            while peer in self.run.workers.active and not self.run.finished:
+                if await has_exited(self._pool, peer.name, address):
+                    if (worker := self.run.workers.active.get(peer)) and not worker.disconnected_at:
+                        self.handle(Disconnected(*peer))
+                    self.handle(Suspected(*peer))
+                    self.handle(Tick())
+                    break
+                await asyncio.sleep(self._tick_interval)
+                if any(peer == connected for _, connected in self._watched):
+                    break
 
         while True:
             peer = await self._disconnected.get()
-            working = peer in self.run.workers.active and not self.run.finished
-            if working and (address := self._address_of(peer.name)) is not None:
+            if address := self._address_of(peer.name):
                 group.create_task(probe(peer, address))
 
     def describe(self) -> RunDocument:
