@@ -11,6 +11,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from paramserver.rpc import Count, RequestMessage, message
+from paramserver.scheduler.messages import Outcome
 
 MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16
@@ -170,6 +171,7 @@ class PublishState(RequestMessage[StatePiece]):
     step: Count
     generation: Count | None
     checkpoint: bool
+    outcome: Outcome | None
 
 
 @message(254)

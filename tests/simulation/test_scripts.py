@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 from unittest import mock
 
 import pytest
 
+from paramserver.errors import RunEnded
 from paramserver.scheduler.messages import SetWorkerEnabled
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate, simulate_scenario
@@ -120,3 +122,46 @@ def test_disabled_worker_stays_a_replica_without_microbatches() -> None:
 
     train(disable)
     assert last == {"peer-1": 0, "peer-2": 2}
+
+
+@pytest.mark.parametrize("status", ["done", "stopped"])
+def test_run_ends_although_its_scheduler_is_lost_as_the_workers_exit(status: str) -> None:
+    script, attempts = ScriptRun._script, []
+
+    async def kill_shard_on_exit(run: ScriptRun, replica: ScriptReplica) -> None:
+        try:
+            await script(run, replica)
+        except RunEnded as end:
+            if end.detail["status"] == status and not run.faults:
+                attempts.append(run.state and run.state["status"])
+                run.crash("peer-0")
+            raise
+
+    async def undisturbed(*_: object) -> None:
+        pass
+
+    with mock.patch.object(ScriptRun, "_script", kill_shard_on_exit):
+        run = train(undisturbed, work=0.3, stops_after=1 if status == "stopped" else None)
+    assert attempts == ["running"]  # the driver had not heard of the end
+    assert run.events["stops"] == (status == "stopped")
+
+
+@pytest.mark.parametrize(("delay", "limit"), [(0.0, 4.0), (0.3, 1.0)])
+def test_new_scheduler_finds_a_worker_that_died_before_it_connected(
+    delay: float, limit: float
+) -> None:
+    times: list[float] = []
+
+    async def kill(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        loop, peer = run.loop, run.cluster.host.peer
+        times.append(loop.time())
+        if step == 3 and not replica.is_main and not run.faults and peer is not None:
+            scheduler = peer.view.map.scheduler("run")
+            assert scheduler is not None
+            run.crash(scheduler.name, seconds=60.0)
+            run.crash(loop.running().name, delay, 60.0)
+
+    spec = script_spec(2, min_workers=2, min_shards=2, timeout=10.0)
+    run = train(kill, steps=8, work=0.1, spec=spec, members=(SHARD, SHARD, WORKER, WORKER))
+    assert "was evicted: connection closed" in messages(run)
+    assert max(later - earlier for earlier, later in pairwise(times)) < limit

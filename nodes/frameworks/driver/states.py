@@ -142,7 +142,7 @@ class StateService:
         if message.checkpoint:
             garbage: Path | None = state.parent
             try:
-                await driver.commit_state(state, message.step)
+                await driver.commit_state(state, message.step, message.outcome)
                 garbage, self._checkpoint = self._checkpoint, garbage
             finally:
                 if garbage is not None:

@@ -168,7 +168,7 @@ class DriverStore:
 
     async def publish(self, state: SavedState) -> None:
         """See `StateStore.publish`."""
-        name, purposes = state.file.name, (state.generation, state.checkpoint or state.final)
+        name, purposes = state.file.name, (state.generation, state.checkpoint, state.outcome)
         try:
             with state.file.open("rb") as file:
                 size = os.fstat(file.fileno()).st_size

@@ -40,7 +40,7 @@ from paramserver.scheduler import (
     epoch_ends,
     microbatches_setting,
 )
-from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, StopRun
+from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, Outcome, StopRun
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import set_best_aside
@@ -135,7 +135,7 @@ class Driver:
         """The attempt's specification. Its attempt number may grow when the run is submitted."""
         return self._spec
 
-    async def commit_state(self, file: Path, step: int) -> None:
+    async def commit_state(self, file: Path, step: int, outcome: Outcome | None) -> None:
         """Commit the state that a script has saved after ``step`` steps as the run's next checkpoint.
 
         As with any periodic checkpoint, a failure of the storage is only logged and reported.
@@ -144,14 +144,18 @@ class Driver:
             file: The state, with the name `STATE_FILE`. It must stay in place until the next call has
                 returned or the attempt has ended.
             step: The number of steps that the script had taken.
+            outcome: How the worker is about to end, if this state is its last.
 
         Raises:
-            TryAgain: The attempt has ended.
+            TryAgain: The attempt has ended, or its scheduler is unreachable.
             LockLost: Another driver has taken over the run's checkpoints.
         """
         async with self._committing:
+            ending = None
+            if isinstance(self._saver, ScriptSaver) and outcome in ("done", "stopped"):
+                ending = await self._saver.fetch_ending(outcome, self._final_timeout)
             if isinstance(self._saver, ScriptSaver):
-                commit = self._commit = asyncio.create_task(self._saver.commit(file, step))
+                commit = self._commit = asyncio.create_task(self._saver.commit(file, step, ending))
                 await asyncio.wait({commit})
                 if not commit.cancelled():
                     return commit.result()
@@ -223,7 +227,13 @@ class Driver:
             saver = self._saver = kind(self.plan, self._spec, self._peer, self.output, self._solver)
             async with asyncio.TaskGroup() as group:
                 serving = group.create_task(self._serve_blobs())
-                state = await self._follow(result, saver, group)
+                try:
+                    state = await self._follow(result, saver, group)
+                except (SlicesLost, TryAgain):
+                    if not isinstance(saver, ScriptSaver) or saver.ending is None:
+                        raise
+                    result.update(state := saver.ending)
+                    self._listener(state)
                 serving.cancel()
                 if self._solving is not None:
                     await self._finish_solver(self._solving, result)

@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, ModelExport, RunLog
+from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
-from paramserver.scheduler.messages import RequestCheckpoint
+from paramserver.scheduler import RunDocument
+from paramserver.scheduler.messages import AwaitDirective, RequestCheckpoint
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 
@@ -26,8 +28,16 @@ class ScriptSaver(RunSaver):
 
     The newest state stays on the driver's disk, also if its commit has failed. When the run ends, that
     state therefore gets the same retries as any final checkpoint, and the model is exported from it.
+
+    The workers exit as soon as the scheduler knows that the script has ended. If the scheduler is lost
+    before the driver hears that too, no worker is left for another attempt. So the driver takes all
+    that it needs to finish alone before it acknowledges the last state.
+
+    Attributes:
+        ending: The run's final status, once the script's last state is committed.
     """
 
+    ending: RunDocument | None = None
     _state: tuple[Path, int] | None = None  # the newest file, and its step
     _committed: Checkpoint | None = None  # the checkpoint of that state
     _number = 0  # of the next checkpoint
@@ -44,10 +54,21 @@ class ScriptSaver(RunSaver):
             request = RequestCheckpoint(self._spec.name)
             await self._peer.pool.request(self._scheduler(), request, timeout=self._spec.timeout)
 
-    async def commit(self, file: Path, step: int) -> None:
+    async def fetch_ending(self, status: str, timeout: Callable[[], float]) -> RunDocument:
+        """Return the run's status as it will be once the main worker has reported ``status``."""
+
+        async def fetch() -> RunDocument:
+            request, seconds = AwaitDirective(self._spec.name, -1), self._spec.timeout
+            reply = await self._peer.pool.request(self._scheduler(), request, timeout=seconds)
+            return {**reply.state, "phase": Phase.FINISHED.value, "status": status, "error": None}
+
+        return await self._retry(fetch, timeout)
+
+    async def commit(self, file: Path, step: int, ending: RunDocument | None) -> None:
         """Commit a state as the next checkpoint; see `Driver.commit_state`."""
         self._state, self._committed = (file, step), None
         await self._save_and_report(self._number)
+        self.ending = ending if self._committed is not None else None
 
     async def checkpoint(self) -> tuple[Path | None, str | None]:
         """Commit the newest state, unless that has been done; see `RunSaver.checkpoint`."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from paramserver.base import Floats
+from paramserver.scheduler.messages import Outcome
 
 
 class Total(NamedTuple):
@@ -54,14 +55,14 @@ class SavedState(NamedTuple):
             checkpoint with ``TakeSnapshot(run, 0, committed=step)``.
         generation: If set, the workers that the plan of this generation admits will fetch the state.
         checkpoint: True if the driver must commit the state as the run's next checkpoint.
-        final: True if the script has ended successfully. The state is then also a checkpoint.
+        outcome: If set, this state is the worker's last, and also a checkpoint.
     """
 
     file: Path
     step: int
     generation: int | None
     checkpoint: bool
-    final: bool = False
+    outcome: Outcome | None = None
 
 
 class StateStore(Protocol):

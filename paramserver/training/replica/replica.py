@@ -181,7 +181,7 @@ class ScriptReplica:
         session, purpose = self._session, self._purpose
         plan, outcome = purpose.admitting, purpose.outcome
         generation = plan.generation if plan is not None else None
-        state = SavedState(file, session.step, generation, purpose.checkpoint, outcome == "done")
+        state = SavedState(file, session.step, generation, purpose.checkpoint, outcome)
         self._report_logged()
         if purpose.checkpoint:
             self._checkpoint = max(self._checkpoint, session.state.checkpoint)

@@ -230,7 +230,7 @@ class Store:
         if state.checkpoint:
             context = run.cluster.host.process.context.copy()
             task = run.loop.create_task(
-                driver.commit_state(state.file, state.step), context=context
+                driver.commit_state(state.file, state.step, state.outcome), context=context
             )
             run.commits.append(task)
             await asyncio.shield(task)
@@ -357,7 +357,7 @@ class ScriptRun:
         if replica.is_main:
             if self._kills_main:
                 self._kills_main = False
-                self._crash(self.loop.running().name)
+                self.crash(self.loop.running().name)
             await self._compute()
             self.ends += 1
         await replica.end()
@@ -450,10 +450,11 @@ class ScriptRun:
         cluster.fabric.cut(shard, lacking)
         third = [name for name in workers if name not in (me, lacking)][:1]
         for name in dict.fromkeys((shard, *third)):
-            self._crash(name)
+            self.crash(name)
 
-    def _crash(self, name: str) -> None:
-        fault = Fault("crash", 0.0, self.loop.random.uniform(0.1, 2.0), name, name)
+    def crash(self, name: str, at: float = 0.0, seconds: float | None = None) -> None:
+        """Kill a peer in ``at`` seconds, and restart it ``seconds`` later."""
+        fault = Fault("crash", at, seconds or self.loop.random.uniform(0.1, 2.0), name, name)
         context = self.loop.default_process.context.copy()
         self.faults.append(self.loop.create_task(inject(self.cluster, fault), context=context))
 

@@ -26,7 +26,7 @@ class Cluster:
         self.commits: list[tuple[bytes, int]] = []
         self.damages, self._handlers = False, collect_handlers(service)
 
-    async def commit_state(self, file: Path, step: int) -> None:
+    async def commit_state(self, file: Path, step: int, outcome: object) -> None:
         self.commits.append((await asyncio.to_thread(file.read_bytes), step))
 
     async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
