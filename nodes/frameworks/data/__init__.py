@@ -10,7 +10,7 @@ imports no framework; `nodes.frameworks.torch.loading` adds PyTorch's ``DataLoad
 """
 
 from nodes.frameworks.data.accumulation import AccumulatingSource
-from nodes.frameworks.data.batches import Part, StepExamples, Uncollated, split_batch
+from nodes.frameworks.data.batches import Part, StepExamples, Uncollated, copy_batch, split_batch
 from nodes.frameworks.data.probes import Probe, probe_repeated, summarize
 from nodes.frameworks.data.sources import BatchSource, Predict, check_data, open_source
 
@@ -23,6 +23,7 @@ __all__ = [
     "StepExamples",
     "Uncollated",
     "check_data",
+    "copy_batch",
     "open_source",
     "probe_repeated",
     "split_batch",

@@ -42,7 +42,7 @@ class StepExamples(Protocol):
     checksum: int
 
     def load(self, part: Part) -> Any:
-        """Return a collated microbatch. For all the examples, this is the data's own batch.
+        """Return a collated microbatch. Changing it in place affects neither the data nor a later call.
 
         Raises:
             UserError: The batch cannot be split.
@@ -66,7 +66,7 @@ def split_batch(batch: Any, framework: Framework) -> StepExamples:
 
 class _Listed:
     def __init__(self, batch: Uncollated, framework: Framework) -> None:
-        self._batch, self._generators = batch, Generators(framework)
+        self._batch, self._framework = batch, framework
         self._probe = summarize(batch.examples, framework)
         self.count, self.checksum = len(batch.examples), self._probe.checksum or 0
 
@@ -75,15 +75,36 @@ class _Listed:
 
     def load(self, part: Part) -> Any:
         # A collator may change its examples, and an example may be loaded again.
-        examples = [copy.copy(one) for one in self._batch.examples[part.start : part.stop]]
-        with self._generators.seeded(part.seed):
+        examples = copy_batch(self._batch.examples[part.start : part.stop], self._framework)
+        with Generators(self._framework).seeded(part.seed):
             return self._batch.collate(examples)
+
+
+def copy_batch(batch: Any, framework: Framework) -> Any:
+    """Return a deep copy of a batch. Of a view, only its own elements are copied."""
+    copies: dict[int, Any] = {}
+
+    def visit(value: Any) -> None:
+        if framework.is_tensor(value):
+            copies[id(value)] = framework.copy(value)
+        elif type(value) is list and all(isinstance(item, _SCALARS) for item in value):
+            copies[id(value)] = list(value)
+        else:
+            for entry in (children(value) or {}).values():
+                visit(entry)
+            if encodings := getattr(value, "_encodings", None):  # a BatchEncoding's; slow to copy
+                copies[id(encodings)] = encodings
+
+    visit(batch)
+    try:
+        return copy.deepcopy(batch, copies)
+    except TypeError:  # it has a part such as an open file
+        return _map_columns(batch, lambda column: copies.get(id(column), column), top=True)
 
 
 class _Collated:
     def __init__(self, batch: Any, framework: Framework) -> None:
-        self._batch = batch
-        # The script may later change its microbatches in place, and they are views of the batch.
+        self._batch, self._framework = batch, framework
         self._probe = summarize(batch, framework)
         self.checksum = self._probe.checksum or 0
         self._lengths = dict(_lengths(batch, "batch"))
@@ -94,7 +115,7 @@ class _Collated:
 
     def load(self, part: Part) -> Any:
         if part.stop - part.start == self.count:
-            return self._batch
+            return copy_batch(self._batch, self._framework)
         first = next(name for name, length in self._lengths.items() if length == self.count)
         for name, length in self._lengths.items():
             if length != self.count:
@@ -104,7 +125,8 @@ class _Collated:
                     f"rows, but {name} {found}: give every array one row per example, collate in a "
                     "DataLoader over a map-style dataset, or pass microbatches=1 to prepare()"
                 )
-        return _map_columns(self._batch, lambda column: column[part.start : part.stop], top=True)
+        rows = _map_columns(self._batch, lambda column: column[part.start : part.stop], top=True)
+        return copy_batch(rows, self._framework)
 
 
 def _has_array(value: Any) -> bool:

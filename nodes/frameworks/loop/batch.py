@@ -71,7 +71,6 @@ class Batch:
         self.outputs: list[Any] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
-        self._loaded: dict[Part, Any] = {}
         self._step = run.step
         self._metrics: dict[str, float] | None = None
 
@@ -225,10 +224,8 @@ class Batch:
         return Microbatch(examples, seed, unit, calls, fraction=examples / max(size, 1))
 
     def load(self, part: Part) -> Any:
-        """Return some of the step's examples, collated. They are kept until the step ends."""
-        if part not in self._loaded:
-            self._loaded[part] = self._examples.load(part)
-        return self._loaded[part]
+        """Return some of the step's examples, collated. The script may change them in place."""
+        return self._examples.load(part)
 
     def _yield(
         self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients
@@ -247,7 +244,7 @@ class Batch:
         """Execute the body of the script's loop on some examples, and discard their gradient."""
         probe = Microbatch(part.stop - part.start, part.seed, is_probe=True)
         unused = SubtreeSum(2, len(gradients.sizes), lambda *_: None)
-        yield from self._yield(self._examples.load(part), probe, unused, gradients)
+        yield from self._yield(self.load(part), probe, unused, gradients)
         return probe
 
     def _refuse_sum(self, examples: int, gradients: Gradients) -> Generator[Any, None, None]:

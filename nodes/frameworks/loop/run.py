@@ -175,8 +175,7 @@ class Run(ABC):
         """
         if not self._in_step:
             raise UserError("call run.split() in a loop such as `for step in run.steps(1000):`")
-        compares = self.step % COMPARE_DATA_EVERY == 0
-        return Batch(self, split_batch(batch, self._script.framework), compares_content=compares)
+        return Batch(self, split_batch(batch, self._script.framework), compares_content=True)
 
     def log(self, **metrics: Any) -> None:
         """Report scalar metrics to the progress output, the status page and the trackers.

@@ -81,6 +81,10 @@ class Framework:
         into[...] = values
         return into
 
+    def copy(self, tensor: Any) -> Any:
+        """Return a tensor with the same values, to which a write leaves the original unchanged."""
+        return tensor.copy("K") if isinstance(tensor, np.ndarray) else tensor
+
     def alias(self, tensor: Any, layout: Layout) -> Any:
         """Return a tensor that shares the memory of a loaded one, but may not be trainable."""
         return tensor

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from nodes.frameworks import data
 from nodes.frameworks.data import BatchSource, Part, Predict, Probe, StepExamples
@@ -111,7 +111,7 @@ class _Prefetcher:
             self._iterator = iter(inner)
 
     def load(self, request: _Request, predicted: list[_Request]) -> Any:
-        """Return the result of a request. Only the results of ``predicted`` requests are kept."""
+        """Return the result of a request. Only those of ``predicted`` requests are kept for later."""
         keep = dict.fromkeys([request, *predicted])
         self._ready = {key: value for key, value in self._ready.items() if key in keep}
         self._wanted.clear()
@@ -125,7 +125,7 @@ class _Prefetcher:
                     raise  # no key was sent in place of the result, so a process has failed
                 result = error  # the script may never ask for this microbatch
             self._ready[self._sent.popleft()] = result
-        if isinstance(result := self._ready[request], Exception):
+        if isinstance(result := self._ready.pop(request), Exception):
             raise result
         return result
 
@@ -141,7 +141,11 @@ _probes: weakref.WeakKeyDictionary[Any, Probe] = weakref.WeakKeyDictionary()
 
 
 class _Indices:
-    """A batch that the sampler has drawn, and a link to the next one; see `StepExamples`."""
+    """A batch that the sampler has drawn, and a link to the next one; see `StepExamples`.
+
+    Attributes:
+        loaded: The parts that have been loaded, each with its microbatch if that is kept.
+    """
 
     def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
         self._source, self.number = weakref.proxy(source), number
@@ -149,9 +153,16 @@ class _Indices:
         self.count = len(self.indices)
         self.checksum = data.summarize(self.indices, framework).checksum or 0
         self.following: _Indices | None = None
+        self.loaded: dict[Part, Any] = {}
+        self._framework = framework
 
     def load(self, part: Part) -> Any:
-        return self._source.load((self, part, 1))[0]
+        source = self._source
+        source.keeps |= part in self.loaded
+        if (microbatch := self.loaded.get(part)) is None:
+            microbatch = source.load((self, part, 1))[0]
+        self.loaded[part] = microbatch if source.keeps else None
+        return data.copy_batch(microbatch, self._framework) if source.keeps else microbatch
 
     def probe(self, seed: int) -> Probe:
         probe: Probe = self._source.probe(self, seed)
@@ -159,7 +170,12 @@ class _Indices:
 
 
 class _Sampled(BatchSource):
-    """One pass over a ``DataLoader`` with a batch sampler."""
+    """One pass over a ``DataLoader`` with a batch sampler.
+
+    Attributes:
+        keeps: True if the script gets copies of the microbatches. That is so once it has asked for one
+            twice, as a GAN does, or if a microbatch may contain the dataset's own objects.
+    """
 
     def __init__(
         self, loader: Any, framework: Framework, generators: Generators, predict: Predict
@@ -171,6 +187,7 @@ class _Sampled(BatchSource):
         # Persistent processes get their base seed in the first pass only.
         self._draws_seed = self._prefetcher is None and loader._iterator is None
         self._last: _Indices | None = None
+        self.keeps = not loader.num_workers and loader.collate_fn is not default_collate
 
     def state(self) -> Any:
         return super().state(), self._draws_seed, self._last and self._last.probe(0)
@@ -194,7 +211,7 @@ class _Sampled(BatchSource):
         batches = 0
         while batch is not None and self._depth and batches <= self._depth:
             parts = self._predict(batch.number, batch.count)
-            predicted += [(batch, part, 1) for part in parts]
+            predicted += [(batch, part, 1) for part in parts if part not in batch.loaded]
             batch, batches = batch.following, batches + bool(parts)
         return self._prefetcher.load(request, predicted)
 

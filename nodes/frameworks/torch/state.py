@@ -117,6 +117,13 @@ class _Torch(Framework):
         into.detach().copy_(values)
         return into
 
+    def copy(self, tensor: Any) -> Any:
+        if not isinstance(tensor, torch.Tensor):
+            return super().copy(tensor)
+        if tensor.requires_grad:
+            return tensor.clone()
+        return torch.empty_like(tensor, pin_memory=tensor.is_pinned()).copy_(tensor)
+
     def alias(self, tensor: Any, layout: Layout) -> Any:
         detach = getattr(tensor, "requires_grad", False) and not layout.trainable
         return tensor.detach() if detach else tensor

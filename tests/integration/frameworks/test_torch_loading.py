@@ -135,6 +135,14 @@ def test_a_microbatch_depends_only_on_its_seed():
     assert first(local, load) == [a, b, c]
 
 
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1}, {"collate_fn": lambda rows: rows[0]}])
+def test_a_microbatch_that_was_changed_in_place_is_loaded_afresh(options):
+    def load(examples):
+        return [examples.load(Part(0, 1, 0)).pop("x").div_(2).item() for _ in range(3)]
+
+    assert first(data.DataLoader([{"x": torch.ones(1)}], **options), load) == [0.5] * 3
+
+
 @pytest.mark.parametrize("persistent", [False, True])
 def test_a_changed_dataset_is_seen_unless_the_processes_persist(persistent):
     loader, seen = noisy(persistent_workers=persistent), []

@@ -41,7 +41,7 @@ def test_a_microbatch_is_the_batch_of_its_rows(shape):
     examples = split_batch(batch, NUMPY)
     assert examples.count == 5
     assert repr(examples.load(Part(1, 3, 0))) == repr(shape(np.arange(1, 3)))
-    assert examples.load(Part(0, 5, 0)) is batch
+    assert repr(examples.load(Part(0, 5, 0))) == repr(batch)
     assert repr(batch) == repr(shape(np.arange(5)))
 
 
@@ -49,7 +49,7 @@ def test_a_microbatch_is_the_batch_of_its_rows(shape):
 def test_a_batch_that_cannot_be_split_is_refused_unless_it_is_loaded_whole(other):
     batch = {"x": np.zeros(4), "edges": other}
     examples = split_batch(batch, NUMPY)
-    assert examples.load(Part(0, examples.count, 0)) is batch
+    assert examples.load(Part(0, examples.count, 0)).keys() == batch.keys()
     with pytest.raises(UserError, match=r"batch\['edges'\].*microbatches=1"):
         examples.load(Part(0, 2, 0))
 
@@ -66,7 +66,12 @@ def test_a_summary_tolerates_rounding_and_nothing_else(rng):
         assert not probe.matches(summarize(other, NUMPY))
 
 
-def test_changing_a_microbatch_in_place_does_not_change_the_summary():
-    examples = split_batch(np.ones((4, 2)), NUMPY)
-    examples.load(Part(0, 2, 0))[:] = 7
-    assert examples.probe(0).matches(split_batch(np.ones((4, 2)), NUMPY).probe(0))
+@pytest.mark.parametrize("rows", [2, 4])
+def test_changing_a_microbatch_in_place_leaves_the_batch_alone(rows):
+    batch = {"x": np.ones((4, 2)), "ids": [[1], [2], [3], [4]], "labels": np.arange(4)}
+    before = repr(batch)
+    microbatch = split_batch(batch, NUMPY).load(Part(0, rows, 0))
+    microbatch["x"] /= 255
+    microbatch["ids"][0].append(0)
+    del microbatch["labels"]
+    assert repr(batch) == before
