@@ -97,16 +97,25 @@ def test_silent_worker_is_evicted_only_if_another_waits(workers: int) -> None:
     assert ("was evicted" in messages(train(hold_the_gil, workers))) == (workers == 2)
 
 
-@pytest.mark.parametrize(("speeds", "shares"), [((1, 1, 1), [1, 1]), ((1, 2, 1), [1, 2])])
+@pytest.mark.parametrize(
+    ("speeds", "hosts", "shares"),
+    [
+        ((1, 1, 1), "abc", [1, 1]),
+        ((1, 2, 1), "abc", [1, 2]),
+        ((1, 1.5, 1), "aaa", [1, 1]),
+        ((1, 20, 1), "aaa", [0, 2]),
+    ],
+    ids=["equal", "half speed", "one host", "very slow"],
+)
 def test_shares_follow_lasting_differences_of_speed(
-    speeds: tuple[int, ...], shares: list[int]
+    speeds: tuple[float, ...], hosts: str, shares: list[int]
 ) -> None:
     last: dict[str, int] = {}
 
     async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         last[run.loop.running().name] = len(replica.share(replica.microbatches))
 
-    train(watch, steps=16, work=1.0, speeds=speeds, elastic=True)
+    train(watch, steps=12, work=1.0, speeds=speeds, hosts=tuple(hosts), elastic=True)
     assert [last["peer-2"], last["peer-1"]] == shares
 
 

@@ -201,7 +201,7 @@ def test_workers_recover_promptly_after_all_peers_were_frozen(
     table = TableSpec(
         size=SIZE,
         consistency="bsp",
-        microbatches=8,  # with fewer, the random compute times can leave a worker without any
+        microbatches=2,
         optimizer=Optimizer(learning_rate=1.0),
         min_slice_bytes=MIN_SLICE_BYTES,
     )

@@ -2,6 +2,9 @@
 
 A step lasts as long as its slowest worker needs, so the shares minimize that makespan. For
 identical jobs on machines of different speeds, the greedy choice is optimal (Graham et al. 1979).
+
+Measurements are noisy, so shares follow `Worker.planned_speed` rather than the newest measurement.
+Workers count as equal until `paramserver.scheduler.machine.review` finds a lasting difference.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.state.records import Worker
 
 TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
 """Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
@@ -23,6 +27,8 @@ TRANSFER_NOISE = 4
 
 A push also waits for other hosts, so the times of workers on equal links differ by that much.
 """
+CLEARLY_SLOWER = 1.5
+"""The factor from which a delay is unlikely to be noise, so that less evidence is needed for it."""
 FINE_MICROBATCHES_PER_WORKER = 8
 """With this many microbatches for each worker, shares can follow any speeds closely enough."""
 SPLIT_OVERHEAD = 0.05
@@ -38,6 +44,55 @@ class Shares(NamedTuple):
     seconds: float
 
 
+def planned_shares(workers: Sequence[Worker], microbatches: int, examples: float) -> list[int]:
+    """Divide microbatches of `examples` examples each among workers, by their planned speeds."""
+    if not any(worker.planned_speed for worker in workers):
+        return equal_shares(len(workers), microbatches)
+    return balance(planned_speeds(workers), microbatches, examples).counts
+
+
+def planned_speeds(workers: Sequence[Worker]) -> list[Speed]:
+    """Return each worker's planned speed, or the median speed if it has none."""
+    typical = median_low([w.planned_speed for w in workers if w.planned_speed] or [Speed()])
+    return [worker.planned_speed or typical for worker in workers]
+
+
+def measured_speeds(workers: Sequence[Worker]) -> list[Speed]:
+    """Return each worker's newest speed, or the median speed if it has no warm measurement."""
+    known = [worker.speed for worker in workers if worker.speed is not None]
+    typical = median_low([speed for speed in known if speed.warm] or known or [Speed()])
+    return [w.speed if w.speed and w.speed.warm else typical for w in workers]
+
+
+def plan_calibrated(worker: Worker, others: Sequence[Worker], examples: float) -> None:
+    """Set the planned speed of a worker that has no microbatches, after its calibration.
+
+    A worker that is as fast as the others counts as their equal again. A new worker does so too unless
+    it is clearly slower. Every other change is left to the reviews.
+
+    Args:
+        worker: The worker that was calibrated.
+        others: The other workers that may get microbatches; at least one.
+        examples: The examples per step of an equal share.
+    """
+    assert worker.speed is not None
+    typical = median_low(measured_speeds(others))
+    own, usual = finish_times([worker.speed, typical], [1, 1], examples)
+    if not typical.example or _is_close(own, usual):
+        worker.planned_speed = None
+    elif worker.planned_speed is None and own > CLEARLY_SLOWER * usual:
+        worker.planned_speed = worker.speed
+        for other in others:
+            other.planned_speed = other.planned_speed or typical
+
+
+def equal_shares(workers: int, microbatches: int) -> list[int]:
+    """Divide microbatches as evenly as possible. If there are too few, the first workers get them."""
+    each, rest = divmod(microbatches, workers)
+    larger, smaller = [each + 1] * rest, [each] * (workers - rest)
+    return smaller + larger if each else larger + smaller
+
+
 def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shares:
     """Divide microbatches among workers. A worker that would only delay the step gets none.
 
@@ -46,27 +101,20 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
         microbatches: The number of microbatches to divide.
         examples: Examples per microbatch.
     """
-    workers, shortest = len(speeds), min([speed.transfer for speed in speeds])
-    speeds = [
-        s._replace(transfer=shortest) if shortest < s.transfer <= TRANSFER_NOISE * shortest else s
-        for s in speeds
-    ]
-    each, rest = divmod(microbatches, workers)
-    larger, smaller = [each + 1] * rest, [each] * (workers - rest)
-    counts = smaller + larger if each else larger + smaller
+    speeds, counts = _without_noise(speeds), equal_shares(len(speeds), microbatches)
     # Equal shares are preferred, because measurements are noisy, and they tend to need fewer subtrees.
-    equal = Shares(counts, makespan(speeds, counts, examples))
+    equal = Shares(counts, max(finish_times(speeds, counts, examples)))
     # Some worker gets at least the largest equal share, so the search is needless for similar workers.
     if _is_close(equal.seconds, max(counts) * min(speeds).example * examples):
         return equal
-    counts = [0] * workers
+    counts = [0] * len(speeds)
     ends = [(s.example * examples + 2 * s.transfer, index) for index, s in enumerate(speeds)]
     heapify(ends)
     for _ in range(microbatches):
         end, index = ends[0]
         counts[index] += 1
         heapreplace(ends, (end + speeds[index].example * examples, index))
-    best = Shares(counts, makespan(speeds, counts, examples))
+    best = Shares(counts, max(finish_times(speeds, counts, examples)))
     return equal if _is_close(equal.seconds, best.seconds) else best
 
 
@@ -103,14 +151,21 @@ def _is_close(seconds: float, best: float) -> bool:
     return seconds <= best * (1 + TOLERANCE) + TOLERANCE_SECONDS
 
 
-def makespan(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> float:
-    """Predict the seconds of a BSP step, which lasts as long as its slowest worker needs.
+def _without_noise(speeds: Sequence[Speed]) -> list[Speed]:
+    shortest = min([speed.transfer for speed in speeds])
+    return [
+        s._replace(transfer=shortest) if shortest < s.transfer <= TRANSFER_NOISE * shortest else s
+        for s in speeds
+    ]
+
+
+def finish_times(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> list[float]:
+    """Predict the seconds that each worker needs for its `counts[i]` microbatches of a BSP step.
 
     A worker pulls the weights once, and pushes about one subtree for each set bit in its count of
     microbatches.
     """
-    return max(
-        count * speed.example * examples + (count.bit_count() + 1) * speed.transfer
-        for speed, count in zip(speeds, counts, strict=True)
-        if count
-    )
+    return [
+        count and count * speed.example * examples + (count.bit_count() + 1) * speed.transfer
+        for speed, count in zip(_without_noise(speeds), counts, strict=True)
+    ]

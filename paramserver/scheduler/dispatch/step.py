@@ -9,16 +9,21 @@ track shard failovers: a worker resends its push until the step is committed. Se
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 
 from paramserver.base import PeerId, Span, pluralize, report_interval
 from paramserver.config import Window
 from paramserver.errors import BadMessage
 from paramserver.scheduler.advice import microbatches_setting
-from paramserver.scheduler.dispatch.balancing import Shares, balance
-from paramserver.scheduler.messages import AssignedWindow, Speed, StepPlan
+from paramserver.scheduler.dispatch.balancing import (
+    balance,
+    measured_speeds,
+    plan_calibrated,
+    planned_shares,
+    planned_speeds,
+)
+from paramserver.scheduler.messages import AssignedWindow, StepPlan
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
@@ -41,6 +46,10 @@ class WindowAssignment:
 
     window: Window
     ranges: dict[Peer, list[Span]] = field(default_factory=dict)
+
+    def share(self, peer: PeerId) -> int:
+        """Return the number of microbatches that a worker has."""
+        return sum(map(len, self.ranges.get(peer, ())))
 
     def uncovered(self) -> list[Span]:
         """Return the ranges of microbatches that no worker has."""
@@ -188,8 +197,8 @@ class BspSteps:
         """Divide a window's unassigned microbatches among `candidates`, according to their speeds."""
         if candidates and (gaps := assignment.uncovered()):
             window = assignment.window
-            shares = _shares(candidates, sum(map(len, gaps)), window.stride / window.microbatches)
-            assignment.distribute(gaps, candidates, shares.counts)
+            count, examples = sum(map(len, gaps)), window.stride / window.microbatches
+            assignment.distribute(gaps, candidates, planned_shares(candidates, count, examples))
 
     def measured(self, workers: Workers) -> list[Worker]:
         """Return the workers that may get microbatches, have a measured speed and seem to be alive."""
@@ -203,9 +212,11 @@ class BspSteps:
         live = self.measured(workers)
         if (more := min(len(live), stride // self.spec.local_steps)) <= count:
             return
-        current, grown = _shares(live, count, stride / count), _shares(live, more, stride / more)
-        if grown.seconds <= current.seconds and _used(grown) > _used(current):
-            self.set_microbatches(more, f"{len(live)} workers", workers.journal, now)
+        for speeds in (planned_speeds(live), measured_speeds(live)):
+            current, grown = (balance(speeds, n, stride / n) for n in (count, more))
+            if grown.seconds > current.seconds or grown.counts.count(0) >= current.counts.count(0):
+                return
+        self.set_microbatches(more, f"{len(live)} workers", workers.journal, now)
 
     def set_microbatches(self, count: int, reason: str, journal: Journal, now: float) -> None:
         """Give the steps that are not assigned yet `count` microbatches, and tell the user why."""
@@ -234,33 +245,32 @@ class BspSteps:
     def reclaim(self, worker: Worker, workers: Workers) -> None:
         """Give a worker's microbatches to the others, and forget its speed so that it is remeasured."""
         worker.plan += 1
-        worker.speed = None
+        worker.speed = worker.planned_speed = None
         for assignment in self.assignments:
             assignment.ranges.pop(worker.id, None)
         self.cover(workers)
 
-    def admit(self, worker: Worker, workers: Workers) -> bool:
-        """Give microbatches to a worker whose speed has just been measured.
-
-        Only the windows of steps that no other worker has reached yet are redistributed.
-
-        Returns:
-            True if the worker got any microbatches.
-        """
+    def admit(self, worker: Worker, stride: int, workers: Workers) -> None:
+        """Give microbatches to a worker whose speed has just been measured, if it would help."""
         candidates = self._candidates(workers)
         others = [other for other in candidates if other is not worker]
-        if self.has_work(worker.id) or len(others) in (0, len(candidates)):
-            return False
-        reached, position = max(other.step for other in others), candidates.index(worker)
+        if not self.has_work(worker.id) and 0 < len(others) < len(candidates):
+            plan_calibrated(worker, others, stride / len(candidates))
+            self.redistribute(workers)
+
+    def redistribute(self, workers: Workers) -> None:
+        """Apply the planned speeds to the windows of the steps that no worker has reached yet."""
+        candidates = self._candidates(workers)
+        reached = max((worker.step for worker in candidates), default=0)
         for assignment in self.assignments:
             window = assignment.window
-            shares = _shares(candidates, window.microbatches, window.stride / window.microbatches)
-            if window.step > reached and shares.counts[position]:
+            count = window.microbatches
+            shares = planned_shares(candidates, count, window.stride / count)
+            if window.step > reached and shares != [assignment.share(w.id) for w in candidates]:
                 for peer in assignment.ranges:
                     workers.active[peer].plan += 1
                 assignment.ranges.clear()
-                assignment.distribute(assignment.uncovered(), candidates, shares.counts)
-        return self.has_work(worker.id)
+                self._cover(assignment, candidates)
 
     def cover(self, workers: Workers) -> None:
         """Assign to workers all microbatches of unfinished steps that currently have no worker."""
@@ -281,7 +291,7 @@ class BspSteps:
         """
         if remaining < MIN_TAKEOVER_SECONDS or (item := self._assignment(worker.step)) is None:
             return False
-        count = sum(map(len, item.ranges.get(worker.id, ())))
+        count = item.share(worker.id)
         waiting = [
             other
             for other in workers.enabled
@@ -290,7 +300,8 @@ class BspSteps:
         ]
         if not count or not waiting:
             return False
-        shares = _shares(waiting, count, item.window.stride / item.window.microbatches)
+        examples = item.window.stride / item.window.microbatches
+        shares = balance(measured_speeds(waiting), count, examples)
         return remaining > MIN_TAKEOVER_SPEEDUP * shares.seconds
 
     # Closing
@@ -394,18 +405,3 @@ class BspSteps:
     def loss_of(self, step: int) -> tuple[int, float] | None:
         """Return (examples, loss sum) of `step` if it is the last closed step, else None."""
         return (self.last_sums.examples, self.last_sums.loss) if step == self.number - 1 else None
-
-
-def _shares(workers: Iterable[Worker], microbatches: int, examples: float) -> Shares:
-    """Divide microbatches among workers by their speed.
-
-    A worker whose speed is unknown, or was measured too briefly, is assumed to have the median speed.
-    """
-    speeds = [worker.speed for worker in workers]
-    known = [speed for speed in speeds if speed is not None]
-    typical = median_low([speed for speed in known if speed.warm] or known or [Speed()])
-    return balance([s if s and s.warm else typical for s in speeds], microbatches, examples)
-
-
-def _used(shares: Shares) -> int:
-    return sum(map(bool, shares.counts))

@@ -287,7 +287,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     # A worker that lost its microbatches still reports a median from before it slowed down.
     if calibrated or worker.speed is not None or run.step.has_work(worker.id):
         worker.speed = report.speed or worker.speed
-    if calibrated and run.step.admit(worker, run.workers):
+    if calibrated:
+        run.step.admit(worker, run.stride, run.workers)
         run.needs_scheduling = True
     if report.progress is not None and run.in_bsp:
         _record_steps(run, worker, report, report.progress, now)

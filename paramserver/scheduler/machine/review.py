@@ -1,4 +1,10 @@
-"""Reviews a run's speed: adapts its microbatches to unequal workers, and gives the user hints.
+"""Reviews a run's speed: adapts the shares and microbatches to unequal workers, and gives hints.
+
+Built-in runs and scripts are balanced alike. Their workers start with equal shares. A worker is
+*overloaded* if, by the newest measurements, other shares would end the step clearly before that worker
+does. Only when the same worker has been overloaded in several reviews in a row, each after a further
+step, do the measurements become the planned speeds, which decide the shares. So neither a slow first
+step nor noise that hits the workers in turn takes work from any of them.
 
 The number of microbatches affects rounding, so a run that adapts it has a result that depends on
 timing. Only a run with `RunSpec.elastic_microbatches` does so, and only if its workers differ in speed,
@@ -15,18 +21,31 @@ from __future__ import annotations
 
 from paramserver.config import Phase
 from paramserver.scheduler.advice import microbatches_setting
-from paramserver.scheduler.dispatch.balancing import balance, suggest_microbatches
+from paramserver.scheduler.dispatch.balancing import (
+    CLEARLY_SLOWER,
+    balance,
+    equal_shares,
+    finish_times,
+    measured_speeds,
+    planned_shares,
+    suggest_microbatches,
+)
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.state.records import Worker
 
 MAX_INTERVAL, INTERVAL_FRACTION = 5.0, 0.1
 """Reviews are this many seconds apart at most, and otherwise this fraction of the training time. So a
 new run adapts quickly, and one that has trained for a while ignores a short disturbance.
 """
-MIN_SPEED_RATIO, MIN_REVIEWS, MIN_STEPS_TO_ADAPT = 1.1, 3, 3
-"""The conditions for adapting the microbatches: the least ratio of the highest speed to the lowest, the
-consecutive reviews that must find a better number, and the least steps that the attempt has trained.
+COLD_STEPS = 3
+"""Shares are not reviewed until the attempt has trained this many steps."""
+MIN_OVERLOAD, MIN_REVIEWS = 0.05, 3
+"""The fraction of a step by which a worker must delay it, and in how many reviews in a row. A review
+that finds it `CLEARLY_SLOWER` counts twice.
 """
+MIN_SPEED_RATIO = 1.1
+"""The least ratio of the highest speed to the lowest for which the microbatches are adapted."""
 MIN_MICROBATCH_SECONDS = 0.02
 """Overhead dominates a microbatch that is shorter than this, so its measured speed decides nothing."""
 MIN_STEPS, MIN_GAIN = 8, 0.2
@@ -37,6 +56,10 @@ MIN_SECONDS, MIN_PAUSES = 60.0, 10
 """The conditions for comparing a run with one of its workers: every worker has trained for this many
 seconds, and for this many times the run's longest pause. So neither warming up nor a failover decides.
 """
+MIN_GAIN_ALONE = 0.1
+"""Replaces `MIN_GAIN` in that comparison, which underestimates a host alone: in a cluster, its shard
+and its transfers take CPU time from its computation.
+"""
 UPDATE_SECONDS, UPDATE_SECONDS_PER_PARAMETER = 0.002, 5e-9
 """The time that a host alone would need for each update, beside computing the gradient. Nothing
 measures it in a cluster, so these values are meant to be too high rather than too low.
@@ -44,18 +67,75 @@ measures it in a cluster, so these values are meant to be too high rather than t
 
 
 def review_speed(run: Run, now: float) -> None:
-    """Adapt the microbatches and record the hints that have begun to apply, if a review is due."""
-    if run.phase is not Phase.TRAIN or now < run.review_due or run.spec.runs_script:
+    """Adapt the shares and record the hints that have begun to apply, if a review is due."""
+    if run.phase is not Phase.TRAIN or now < run.review_due:
         return
     run.review_due = now + min(INTERVAL_FRACTION * run.seconds(now), MAX_INTERVAL)
-    step = run.step
-    speeds = [w.speed for w in step.measured(run.workers) if w.speed is not None and w.speed.warm]
-    if speeds and _may_adapt(run, speeds):
-        _adapt(run, speeds, now)
+    step, is_script = run.step, run.spec.runs_script
+    workers = run.replicas.usable(run.workers) if is_script else step.measured(run.workers)
+    is_fresh = step.number > run.reviewed_step and step.number - step.first >= COLD_STEPS
+    if is_fresh and any(worker.speed and worker.speed.warm for worker in workers):
+        run.reviewed_step = step.number
+        _review_shares(run, workers, now)
+    if not is_script:
+        _record_hint(run, "alone", _faster_alone(run, now), now)
+
+
+def _review_shares(run: Run, workers: list[Worker], now: float) -> None:
+    """Count the workers' overloads, and replan if one of them has lasted."""
+    stride, count = run.stride, run.step.microbatches
+    shares = planned_shares(workers, count, stride / count)
+    speeds = (
+        _script_speeds(workers, shares, now) if run.spec.runs_script else measured_speeds(workers)
+    )
+    if _may_adapt(run, speeds):
+        suited = _suited_microbatches(run, speeds)
     else:
-        run.unsuited_reviews = 0
+        suited = count
         _record_hint(run, "microbatches", _unequal_speeds(run, speeds), now)
-    _record_hint(run, "alone", _faster_alone(run, now), now)
+    best = balance(speeds, suited, stride / suited)
+    is_equal = all(best.counts) and best.counts == equal_shares(len(workers), suited)
+    # A real step also has costs that no shares change, and that the prediction leaves out.
+    limit = best.seconds + MIN_OVERLOAD * max(best.seconds, *(speed.step for speed in speeds))
+    for worker, seconds in zip(workers, finish_times(speeds, shares, stride / count), strict=True):
+        # Equal shares return as soon as they are about as good as the best.
+        is_overloaded = best.counts != shares and (is_equal or seconds > limit)
+        weight = 2 if seconds > CLEARLY_SLOWER * limit else 1
+        worker.overloads = worker.overloads + weight if is_overloaded else 0
+    if any(worker.overloads >= MIN_REVIEWS for worker in workers):
+        for worker, speed in zip(workers, speeds, strict=True):
+            worker.planned_speed, worker.overloads = None if is_equal else speed, 0
+        _replan(run, suited, now)
+
+
+def _script_speeds(workers: list[Worker], shares: list[int], now: float) -> list[Speed]:
+    """Return the speeds of a script's workers, and now and then forget those of the idle ones.
+
+    A script cannot be calibrated, so an idle worker is measured again by giving it a share. That is
+    rare enough to cost at most `MIN_OVERLOAD` of the time, if the worker is still slow.
+
+    A worker waits for a total until the slowest has sent its sums. So only the shortest wait measures
+    the network, and it covers both directions.
+    """
+    for worker, share in zip(workers, shares, strict=True):
+        if share:
+            worker.calibrate_at = now + MIN_REVIEWS * MAX_INTERVAL / MIN_OVERLOAD
+        elif now >= worker.calibrate_at:
+            worker.speed = None
+    speeds = measured_speeds(workers)
+    transfer = min(speed.transfer for speed in speeds) / 2
+    return [Speed(speed.example, transfer) for speed in speeds]
+
+
+def _replan(run: Run, count: int, now: float) -> None:
+    """Divide the coming steps into `count` microbatches, and those by the planned speeds."""
+    run.has_adapted |= count != run.step.microbatches
+    if run.replicas.plan is not None:
+        run.replicas.publish(run.replicas.plan.members, count, run.workers, now)
+    elif count != run.step.microbatches:
+        run.step.set_microbatches(count, "to suit the workers' speeds", run.journal, now)
+    run.step.redistribute(run.workers)
+    run.reschedule()
 
 
 def _record_hint(run: Run, name: str, message: str | None, now: float) -> None:
@@ -71,7 +151,7 @@ def _may_adapt(run: Run, speeds: list[Speed]) -> bool:
     Equal workers keep the number that the run started with, so that a failure does not change its
     result. Once the number has changed, it must be able to change back.
     """
-    if not run.spec.elastic_microbatches or run.step.number - run.step.first < MIN_STEPS_TO_ADAPT:
+    if not run.spec.elastic_microbatches:
         return False
     mixed = len({(worker.host, worker.device_kind) for worker in run.workers.enabled}) > 1
     unequal = max(speeds).example >= MIN_SPEED_RATIO * min(speeds).example
@@ -86,23 +166,15 @@ def _suited_microbatches(run: Run, speeds: list[Speed]) -> int:
     if limit < len(speeds):
         return count
     limit = min(limit, stride // run.spec.local_steps)
-    return suggest_microbatches(speeds, stride, count, limit)
-
-
-def _adapt(run: Run, speeds: list[Speed], now: float) -> None:
-    """Change the number of microbatches if `MIN_REVIEWS` reviews in a row have found a better one."""
-    better = _suited_microbatches(run, speeds)
-    run.unsuited_reviews = run.unsuited_reviews + 1 if better != run.step.microbatches else 0
-    if run.unsuited_reviews == MIN_REVIEWS:
-        run.step.set_microbatches(better, "to suit the workers' speeds", run.journal, now)
-        run.unsuited_reviews, run.has_adapted = 0, True
-        run.revision += 1
+    suited = suggest_microbatches(speeds, stride, count, limit)
+    # A script's microbatches never get larger than at its start, or they might not fit in memory.
+    return max(suited, run.spec.table.microbatches) if run.spec.runs_script else suited
 
 
 def _unequal_speeds(run: Run, speeds: list[Speed]) -> str | None:
     """Return a hint if another number of microbatches would suit the BSP workers' speeds better."""
     step, stride, count = run.step, run.stride, run.step.microbatches
-    if not 1 < len(speeds) <= count or step.number - step.first < MIN_STEPS:
+    if not 1 < len(speeds) <= count or step.number - step.first < MIN_STEPS or run.spec.runs_script:
         return None
     if (better := _suited_microbatches(run, speeds)) == count:
         return None
@@ -137,7 +209,7 @@ def _faster_alone(run: Run, now: float) -> str | None:
         if (name := worker.id.name) in usage and worker.examples
     ]
     alone, name = max(rates, default=(0.0, ""))
-    if together >= (1 - MIN_GAIN) * alone:
+    if together >= (1 - MIN_GAIN_ALONE) * alone:
         return None
     digits = 0 if together >= 10 else 2
     return (

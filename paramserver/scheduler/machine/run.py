@@ -72,7 +72,7 @@ class Run:
         initializer: The worker that creates the initial weights.
         needs_scheduling: Whether a task may have become available for an idle worker.
         review_due: Time of the next review of the run's speed.
-        unsuited_reviews: Consecutive reviews that have found a better number of microbatches.
+        reviewed_step: The BSP step at which the shares were last reviewed.
         has_adapted: Whether a review has changed the number of microbatches in this attempt.
         solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
@@ -106,7 +106,7 @@ class Run:
     initializer: Peer | None = None
     needs_scheduling: bool = False
     review_due: float = 0.0
-    unsuited_reviews: int = 0
+    reviewed_step: int = 0
     has_adapted: bool = False
     solver_ended: bool = False
     stop_reason: str | None = None

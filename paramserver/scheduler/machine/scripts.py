@@ -154,12 +154,10 @@ def _lose(run: Run, error: str, now: float) -> None:
 
 
 def tick(run: Run, now: float) -> None:
-    """Evict the workers that are dead or hung, and follow the speeds of the others."""
+    """Evict the workers that are dead or hung."""
     evictions = dict(_dead(run, now)) or dict(_hung(run, now))
     for peer, reason in evictions.items():
         run.evict(peer, reason, now)
-    if not evictions:
-        run.revision += run.replicas.follow_speeds(run.workers, now)
 
 
 def _waiting(run: Run, now: float) -> list[ReplicaProgress]:

@@ -193,6 +193,8 @@ class Worker:
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
         push_seconds: Time per push in its last SSP or ASP task.
         speed: Its speed in BSP; None until it is measured.
+        planned_speed: The speed that decides its share of a step; None if it counts as typical.
+        overloads: Consecutive reviews that have found its share too large.
         plan: The revision of its `StepPlan`, which lists its microbatches in the open BSP steps.
         plan_done: The revision that it last reported to be following or to have completed.
         stepped_at: Time at which it last advanced to another BSP step, or got work after idling.
@@ -225,6 +227,8 @@ class Worker:
     transferred_at: float | None = None
     push_seconds: float | None = None
     speed: Speed | None = None
+    planned_speed: Speed | None = None
+    overloads: int = 0
     plan: int = 0
     plan_done: int | None = None
     stepped_at: float = 0.0

@@ -79,7 +79,8 @@ class Session:
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
         self.news: dict[str, Any] = {}
         address = partial(peer.runs.address, spec.name)
-        self._reporter = Reporter(spec, me, device, kind, spec.data_fingerprint, peer.pool, address)
+        data, host = spec.data_fingerprint, peer.address.rpartition(":")[0]
+        self._reporter = Reporter(spec, me, device, kind, data, peer.pool, address, host)
         self._activity: Activity = "script"
         self._since, self._longest = self.clock(), 0.0
         self._examples, self._step_examples, self._step_seconds = 0, 0, 0.0
@@ -300,7 +301,7 @@ class Session:
             self.failing.values(), default=(now, None)
         )
         driver = self.spec.driver and self.peer.coordinator.members.current.get(self.spec.driver[0])
-        host = self.peer.address.rpartition(":")[0]
+        host = self._reporter.host
         return ReplicaProgress(
             generation=self.generation,
             collective=self.collective,

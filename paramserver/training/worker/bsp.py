@@ -167,10 +167,12 @@ class BspTrainer(Trainer):
         """Measure this worker's speed on a microbatch whose result is discarded."""
         self._meter, self._to_compute = SpeedMeter(), 0
         out, started = self._acquire(), self._now()
+        # A step that overlaps hides its push, so it waits for only one of its two transfers.
+        arrays = 2 if self.table.crosses_hosts and self.thread.overlaps else 1
         for done in range(1, MAX_SAMPLES + 1):
             pulling = self._now()
             await self.prefetcher.pull_latest(exact=False)
-            self._meter.record_transfer(self._now() - pulling, self._now())
+            self._meter.record_transfer((self._now() - pulling) / arrays, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
             next_end = (self._now() - started) * (done + 1) / done
             if self._meter.is_warm or next_end > MAX_CALIBRATION_SECONDS:

@@ -54,8 +54,6 @@ MIN_SHARE = 0.85
 
 The counts include the warm-up, and one worker's report can be two steps ahead of another's.
 """
-TRAFFIC_ATTEMPTS = 3
-"""How often a round is tried in which the hosts, which may share cores, computed unequal shares."""
 HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
 """The longer warm-up lets the scheduler adapt the microbatches to the hosts' speeds."""
 RUN_SECONDS = 0.005
@@ -162,19 +160,14 @@ async def _compare(
                 done = max(event.get("step", 0) for event in run.events)
                 warmup = Period(periods.warmup.seconds, periods.warmup.steps + done)
                 return await _steady_costs(run, Periods(warmup, periods.window), network)
-        for _ in range(TRAFFIC_ATTEMPTS):
-            async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
-                await cluster.start()
-                last = cluster.peers[len(links) - 1].process.pid
-                async with _slowed(scenario, last), cluster.training(job) as run:
-                    costs = await _steady_costs(run, periods, network)
-                    if settings.quick or not scenario.traffic:
-                        return costs
-                    examples = await _examples_by_worker(cluster)
-            if len(examples) == len(links) and min(examples) >= MIN_SHARE * fmean(examples):
+        async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
+            await cluster.start()
+            last = cluster.peers[len(links) - 1].process.pid
+            async with _slowed(scenario, last), cluster.training(job) as run:
+                costs = await _steady_costs(run, periods, network)
+                if scenario.traffic and not settings.quick:
+                    await _check_equal_shares(cluster)
                 return costs
-            reporter.note(f"{scenario.name}: discarded a round with unequal shares, {examples}")
-        raise NotReady(f"{scenario.name}: the hosts did not compute equal shares in any attempt")
 
     async with open_network(links, settings.cores) as network, Children("lan", settings) as ranks:
         runs: dict[str, Measure] = {
@@ -226,12 +219,14 @@ async def _start_ddp(
     return measure
 
 
-async def _examples_by_worker(cluster: Cluster) -> list[int]:
-    """Return how many examples each worker of the cluster's only run has computed."""
+async def _check_equal_shares(cluster: Cluster) -> None:
+    """Raise `NotReady` unless all workers of the cluster's only run have computed equal shares."""
     arguments = "paramserver", "status", "--json", *cluster.join_options
     async with cluster.network.hosts[0].running(*arguments) as status:
         (run,) = (await status.result())["runs"]
-    return [worker["examples"] for worker in run["state"]["workers"].values()]
+    examples = [worker["examples"] for worker in run["state"]["workers"].values()]
+    if len(examples) < len(cluster.peers) or min(examples) < MIN_SHARE * fmean(examples):
+        raise NotReady(f"{len(cluster.peers)} equal hosts computed unequal shares: {examples}")
 
 
 async def _steady_costs(run: Command, periods: Periods, network: Network) -> Costs:

@@ -88,6 +88,7 @@ class ScriptScenario:
     interrupts: int | None = None
     kills_last_main: bool = False
     limits: tuple[tuple[str, int], ...] = LIMITS
+    hosts: tuple[str, ...] = ()
 
     @classmethod
     def generate(cls, seed: int) -> ScriptScenario:
@@ -476,6 +477,7 @@ async def run_script_scenario(
         recovery_timeout=spec.recovery_timeout,
         work=scenario.work,
         replicas=scenario.replicas,
+        hosts=scenario.hosts,
     )
     run = ScriptRun(scenario, cluster, directory, events)
     cluster.script = run.work

@@ -26,9 +26,9 @@ def checked_takeovers(fail: Callable[[str], None]) -> Iterator[None]:
         uncalibrated[id(worker)] = worker
         reclaim(steps, worker, workers)
 
-    def on_calibrated(steps: BspSteps, worker: Worker, workers: Workers) -> bool:
+    def on_calibrated(steps: BspSteps, worker: Worker, stride: int, workers: Workers) -> None:
         uncalibrated.pop(id(worker), None)
-        return admit(steps, worker, workers)
+        admit(steps, worker, stride, workers)
 
     def on_distribute(
         window: WindowAssignment, gaps: list[Span], workers: Sequence[Worker], counts: list[int]

@@ -90,11 +90,15 @@ def test_late_worker_shares_the_windows_that_nobody_has_reached(slow: bool) -> N
     assert (plan_of(run, A).revision == before) == slow
 
 
-@pytest.mark.parametrize("warm", [False, True])
-def test_slow_worker_is_left_out_only_by_a_warm_estimate(warm: bool) -> None:
-    run = started(A, B, epochs=9)
-    train(run, rounds=3, b=Speed(example=1.0, step=1e-6, warm=warm))
-    assert run.step.has_work(B) != warm
+@pytest.mark.parametrize(("slowdown", "share"), [(1.4, [2, 3]), (5.0, [])])
+def test_late_worker_starts_as_an_equal_unless_it_is_clearly_slower(
+    slowdown: float, share: list[int]
+) -> None:
+    run = started(A, epochs=99)
+    train(run)
+    join(run, B, FAST._replace(example=slowdown * FAST.example, transfer=1e-5))
+    train(run, rounds=2)
+    assert microbatches_in(plan_of(run, B), run.step.number) == share
 
 
 # How far windows reach
@@ -306,7 +310,9 @@ def test_grown_microbatches_are_restored(change: dict[str, Any], restored: int) 
 
 def test_shares_of_two_and_one_are_whole_subtrees_if_the_slow_worker_joined_first() -> None:
     run = started(A, B, microbatches=3, epochs=99)
-    train(run, Speed(0.02), rounds=3, b=Speed(0.01))
+    for who, seconds in ((A, 0.02), (B, 0.01)):
+        run.workers.active[who].planned_speed = Speed(seconds)
+    train(run, rounds=3)
     own = [microbatches_in(plan_of(run, who), run.step.horizon - 1) for who in (A, B)]
     assert own == [[2], [0, 1]]
 

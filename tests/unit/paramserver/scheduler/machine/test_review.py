@@ -1,9 +1,10 @@
-"""Reviews of a run's speed: when it adapts its microbatches, and when it gives a hint."""
+"""Reviews of a run's speed: when it adapts its shares and microbatches, and when it gives a hint."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 import pytest
 
 from paramserver.base.identity import PeerId
@@ -19,9 +20,10 @@ from tests.harness.runs import apply_event, metrics_of, plan_of, report, spec, s
 BATCH = 1024
 
 
-def speeds_of(*alone: float) -> dict[PeerId, Speed]:
-    """Return the speeds of workers that would compute a whole minibatch in ``alone`` seconds."""
-    return {PeerId(f"w{index}", 1): Speed(time / BATCH) for index, time in enumerate(alone)}
+def speeds_of(*alone: float | Speed) -> dict[PeerId, Speed]:
+    """Return the speeds of workers; a number is the seconds for a whole minibatch."""
+    speeds = [one if isinstance(one, Speed) else Speed(one / BATCH) for one in alone]
+    return {PeerId(f"w{index}", 1): speed for index, speed in enumerate(speeds)}
 
 
 def started(workers: int, differ_in: str | None = None, **fields: Any) -> Run:
@@ -33,12 +35,12 @@ def started(workers: int, differ_in: str | None = None, **fields: Any) -> Run:
     return run
 
 
-def train(run: Run, *alone: float, step: float, seconds: float, pause: float = 0.0) -> None:
+def train(run: Run, *alone: float | Speed, step: float, seconds: float, pause: float = 0.0) -> None:
     """Train on.
 
     Args:
         run: The run.
-        alone: For each worker, the seconds in which it would compute a whole minibatch.
+        alone: For each worker, the seconds in which it would compute a whole minibatch, or its speed.
         step: The seconds of a step.
         seconds: For how long to train.
         pause: The extra seconds of the third step.
@@ -78,8 +80,65 @@ def hints(
 
 def shares(run: Run) -> list[int]:
     """Return each worker's number of microbatches in the last step that is assigned."""
-    ranges = run.step.assignments[-1].ranges
-    return [sum(map(len, ranges.get(who, ()))) for who in run.workers.active]
+    return [run.step.assignments[-1].share(who) for who in run.workers.active]
+
+
+def shares_over(run: Run, steps: list[list[Speed]]) -> list[list[int]]:
+    """Train a step of one second with each list of speeds, and return the shares after each."""
+    history = []
+    for speeds in steps:
+        train(run, *speeds, step=1.0, seconds=1.0)
+        history.append(shares(run))
+    return history
+
+
+def test_equal_workers_keep_equal_shares_after_slow_first_steps() -> None:
+    usual, cold = Speed(0.1 / BATCH, 0.01), Speed(1.3 / BATCH, 0.2)
+    steps = [[usual, cold, cold]] * 3 + [[usual] * 3] * 5  # two cold steps spoil three medians
+    assert shares_over(started(3, "host", elastic_microbatches=True), steps) == [[1, 1, 1]] * 8
+
+
+def test_equal_workers_keep_equal_shares_if_noise_hits_them_in_turn(
+    rng: np.random.Generator,
+) -> None:
+    steps = []
+    for step in range(18):
+        speeds = [Speed(rng.uniform(1, 1.3) / BATCH, rng.uniform(0.01, 0.04)) for _ in range(3)]
+        speeds[step % 3] = Speed(10 / BATCH, 0.01) if step % 2 else Speed(1 / BATCH, 1.0)
+        steps.append(speeds)
+    assert shares_over(started(3, "host", elastic_microbatches=True), steps) == [[1, 1, 1]] * 18
+
+
+@pytest.mark.parametrize(
+    ("slow", "steps"),
+    [
+        (Speed(2.5 / BATCH, 0.01), 5),
+        (Speed(5 / BATCH, 0.01), 4),
+        (Speed(1 / BATCH, 1.0), 4),
+        (Speed(5 / BATCH, 0.01, warm=False), 9),
+    ],
+    ids=["slower", "much slower", "slow link", "never warm"],
+)
+def test_lastingly_slow_worker_loses_its_share(slow: Speed, steps: int) -> None:
+    history = shares_over(started(2), [[Speed(1 / BATCH, 0.01), slow]] * 8)
+    assert history == [[1, 1]] * (steps - 1) + [[2, 0]] * (9 - steps)
+
+
+def test_one_slow_step_counts_once_however_long_it_takes() -> None:
+    run = started(2)
+    train(run, 1, 1, step=1, seconds=4)
+    train(run, 1, 5, step=1, seconds=1)
+    for now in range(6, 9):
+        tick(run, now)
+    assert [worker.planned_speed for worker in run.workers.active.values()] == [None, None]
+
+
+def test_idle_worker_returns_as_soon_as_a_calibration_finds_it_equal() -> None:
+    run = started(2)
+    train(run, 1, 5, step=1, seconds=8)
+    for alone, expected in [(1.9, [2, 0]), (1.02, [1, 1])]:
+        apply_event(run, report(PeerId("w1", 1), speed=Speed(alone / BATCH)), run.time)
+        assert shares(run) == expected
 
 
 @pytest.mark.parametrize("differ_in", ["host", "kind"])
@@ -159,6 +218,11 @@ def test_run_that_is_slower_than_one_host_says_so_once_with_both_figures() -> No
         "the host of w1 would finish this run sooner alone: about 1,024 examples/s, against 714 "
         "with 2 workers"
     ]
+
+
+def test_run_with_a_half_speed_host_on_ethernet_is_compared_with_the_fast_host() -> None:
+    *_, hint = hints(0.62, 1.25, step=0.78)
+    assert hint.startswith("the host of w0 would finish this run sooner alone")
 
 
 @pytest.mark.parametrize(

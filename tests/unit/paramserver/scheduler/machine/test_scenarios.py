@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 20, "efdef9830afccb21a1dfe2d8bb467a810858467a308bd0c7f3c32cd0e8d9f04d"
+STATES = 21, "d2e2e4946e39bc7177fa4b99fd32c0c14a554230c5768dd58524639a1dfcabfd"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
