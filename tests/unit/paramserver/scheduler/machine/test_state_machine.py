@@ -295,7 +295,9 @@ class Cluster(RuleBasedStateMachine):
         for item in steps.assignments:
             assert item.ranges.keys() <= active.keys()
             owned = [i for own in item.ranges.values() for s in own for i in range(s.start, s.stop)]
-            assert sorted(owned) == list(range(item.window.microbatches if active else 0))
+            # A stop ends a run that has no worker, and a worker that joins later gets no work.
+            is_abandoned = not active or (self.run.finished and not owned)
+            assert sorted(owned) == list(range(0 if is_abandoned else item.window.microbatches))
         assert all(steps.number <= step < steps.horizon for step in steps.results)
 
     @invariant()
@@ -364,6 +366,19 @@ def comparable(instructions: list[Instruction]) -> list[object]:
         else one
         for one in instructions
     ]
+
+
+def test_worker_that_joins_a_stopped_run_gets_none_of_its_open_steps() -> None:
+    cluster = Cluster()
+    cluster.start("bsp", 0, elastic=False)
+    cluster.join("a", 0.01)
+    cluster.work("a", complete=True)
+    cluster.leave("a")
+    cluster.stop()
+    cluster.join("b", 0.01)
+    assert cluster.run.step.assignments
+    assert isinstance(cluster.members["b"].work, Finished)
+    cluster.open_steps_are_contiguous_and_each_microbatch_has_one_worker()
 
 
 TestCluster = Cluster.TestCase
