@@ -19,6 +19,7 @@ nav:
   - Your own script:
       - how-to/pytorch.md
       - how-to/pytorch-embeddings.md
+      - how-to/transformers.md
       - how-to/jax.md
   - Built-in models:
       - how-to/recipes.md

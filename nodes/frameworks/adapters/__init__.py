@@ -7,5 +7,6 @@ the only module that imports its library, and has an extra of the same name.
 - `accelerate` implements `paramserver.accelerate`.
 - `lightning` implements `paramserver.lightning`.
 - `checks` has the warning and the refusals that they share.
+- `attributes` keeps the attributes of a trainer and its callbacks alike in all workers.
 - `files` writes their output files, so that none is skipped or half written.
 """

@@ -289,6 +289,14 @@ def _before_step(optimizer: Any, *_: object) -> None:
 register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
 
 
+def divisor_of(loss: torch.Tensor, examples: int) -> float | None:
+    """Return the number or total weight of the terms of a loss, if its graph shows it to be a mean."""
+    node = _reduction_of(loss.grad_fn)
+    if getattr(node, "_saved_reduction", None) == _MEAN:
+        return float(getattr(node, "_saved_total_weight", examples))
+    return node._saved_self_sym_numel if type(node).__name__ == "MeanBackward0" else None
+
+
 def _reduction_of(node: Any) -> Any:
     """Return the autograd node that has reduced a loss to a scalar, ignoring constant factors."""
     name = type(node).__name__

@@ -1,0 +1,150 @@
+"""Keeps the attributes of a library's trainer and callbacks alike in all workers.
+
+Such objects have no ``state_dict``, and their subclasses add attributes freely. `Attributes` finds
+those that a joining worker needs. `Tallies` finds those that a microbatch changes, which only one
+worker sees.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any
+
+import msgpack
+import torch
+import xxhash
+
+from nodes.frameworks.state.frames import MAX_ELEMENTS
+from nodes.frameworks.state.trees import Packer
+from nodes.frameworks.torch.state import TORCH
+from paramserver.errors import UserError
+
+Key = tuple[Any, ...]
+"""The name of an object, the name of its attribute, and any keys below that."""
+_MAX_DEPTH = 4
+_MAX_ENTRIES = 1000
+
+
+class Attributes:
+    """The attributes of some objects that have changed since this object was created.
+
+    As for a script's variables, the others are set-up, and so are those that cannot be saved.
+
+    Args:
+        owners: Returns the objects by name.
+        is_registered: Returns True for a value that the run saves anyway.
+    """
+
+    def __init__(
+        self, owners: Callable[[], Mapping[str, Any]], is_registered: Callable[[Any], bool]
+    ) -> None:
+        self._owners, self._is_registered = owners, is_registered
+        self._first = {key: _fingerprint(value, MAX_ELEMENTS) for key, value in self._items()}
+
+    def _items(self) -> Iterator[tuple[Key, Any]]:
+        for owner, one in self._owners().items():
+            yield from (((owner, k), v) for k, v in vars(one).items() if not self._is_registered(v))
+
+    def get(self, *, everything: bool) -> dict[Key, Any]:
+        """Return the changed values, or all that can be saved, into which a state can be loaded."""
+        return {
+            key: value
+            for key, value in self._items()
+            if (first := self._first.get(key, 0)) is not None
+            and _fingerprint(value, sys.maxsize) not in (None, None if everything else first)
+        }
+
+    def set(self, values: Mapping[Key, Any]) -> None:
+        """Adopt another worker's result of `get`."""
+        owners = self._owners()
+        for (owner, name), value in values.items():
+            if owner in owners:
+                vars(owners[owner])[name] = value
+
+
+def _fingerprint(value: Any, limit: int) -> int | None:
+    def store(tensor: Any, _: str) -> int:
+        return xxhash.xxh3_64_intdigest(TORCH.to_bytes(tensor).data)
+
+    def is_data(node: Any) -> bool:
+        return bool(node[0] == "code" or (node[0] == "object" and hasattr(value, "__iter__")))
+
+    with contextlib.suppress(Exception):  # a state_dict() may raise anything
+        node = Packer(TORCH, store, limit=limit).pack(value, "")
+        if isinstance(value, torch.nn.Module) or not (isinstance(node, list) and is_data(node)):
+            return xxhash.xxh3_64_intdigest(msgpack.packb(node))
+    return None
+
+
+class Tallies:
+    """The lists and numbers of some objects, also within dicts, such as a trainer's metrics.
+
+    A worker takes back what its microbatch has done to them, and after the step every worker applies
+    the changes of all microbatches in order. Lists then are as in one process.
+
+    Args:
+        owners: The objects by name.
+        counters: The names of the numbers to which a microbatch adds. It must change no other number,
+            because a sum, a moving average and a last value cannot be told apart.
+    """
+
+    def __init__(self, owners: Mapping[str, Any], counters: Collection[str]) -> None:
+        self._root, self._counters = {name: vars(one) for name, one in owners.items()}, counters
+        self._before = {key: (value, mark) for key, _, value, mark in _walk(self._root, ())}
+
+    def take_back(self) -> list[tuple[Key, bool, Any]]:
+        """Undo the changes so far. Return the key of each, whether it is an addition, and its value.
+
+        Raises:
+            UserError: A number that is no counter has changed.
+        """
+        changes = []
+        for key, parent, value, mark in list(_walk(self._root, ())):
+            old, old_mark = self._before.get(key, (None, None))
+            if isinstance(value, list) and value is old:
+                changes += [(key, True, value[old_mark:])] if mark > old_mark else []
+                del value[old_mark:]
+            elif isinstance(value, list) and key not in self._before:
+                changes.append((key, True, parent.pop(key[-1])))
+            elif isinstance(value, list):
+                changes.append((key, False, value))
+                parent[key[-1]] = old
+            elif key[-1] in self._counters:
+                changes.append((key, True, value - old))
+                parent[key[-1]] = old
+            elif old_mark not in (None, mark):
+                raise UserError(
+                    f"a microbatch changes {'.'.join(map(str, key))}, but each worker computes only "
+                    "some microbatches: append to a list instead, or read state.global_step"
+                )
+        return changes
+
+    def apply(self, changes: Iterable[tuple[Key, bool, Any]]) -> None:
+        """Apply results of `take_back`."""
+        for (*path, name), is_addition, value in changes:
+            parent: Any = self._root
+            for part in path:
+                parent = parent.setdefault(part, {})
+            if is_addition and name in parent:
+                parent[name] += value
+            else:
+                parent[name] = value
+
+
+def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, Any], Any, Any]]:
+    """Yield the key, parent and value of each list and number, and a mark that changes with it."""
+    for name, value in parent.items():
+        if isinstance(value, dict) and len(path) < _MAX_DEPTH and len(value) < _MAX_ENTRIES:
+            yield from _walk(value, (*path, name))
+        elif isinstance(value, list | deque):
+            yield (*path, name), parent, value, len(value)
+        elif type(value) in (int, float) or (isinstance(value, torch.Tensor) and not value.dim()):
+            yield (
+                (*path, name),
+                parent,
+                value,
+                repr(value.item() if TORCH.is_tensor(value) else value),
+            )

@@ -1,0 +1,252 @@
+"""A prepared ``Trainer`` computes what the plain one does, and the same bits under faults."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers.integrations import TensorBoardCallback
+
+import paramserver.transformers
+from paramserver.errors import UserError
+from tests.harness.gate import Gate
+from tests.harness.process import Running
+from tests.harness.scripts import PATIENCE, THREADS, SavingGroup, new_script, script_with
+from tests.harness.scripts import train as run_to_end
+from tests.integration.frameworks import trainer_cases as cases
+from tests.integration.frameworks.trainer_cases import CASES, EXAMPLES, eventful, prepare, train
+
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.filterwarnings("ignore:.*is multi-threaded, use of fork"),
+]
+
+
+@pytest.fixture(autouse=True)
+def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Compute with as many threads as each worker has, since rounding depends on their number."""
+    monkeypatch.setenv("CI", "true")  # or TRL would send telemetry
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    with new_script():
+        yield
+    torch.set_num_threads(threads)
+
+
+def alone(create: Callable[[], Any], group: SavingGroup | None = None, **options: Any) -> Any:
+    """Train in a thread, so that the test's own variables are not part of the script's state."""
+    with new_script(group), ThreadPoolExecutor(1) as pool:
+        return pool.submit(lambda: train(prepare(create()), **options)).result()
+
+
+def files(directory: Path) -> list[str]:
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
+
+
+def assert_identical(found: Any, expected: Any) -> None:
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_case_gives_the_result_and_the_files_of_the_plain_trainer(
+    name: str, tmp_path: Path
+) -> None:
+    expected = train(CASES[name](tmp_path / "plain"))
+    found = alone(lambda: CASES[name](tmp_path / "run"))
+    for entry in (*expected["log"], *found["log"]):
+        # Smaller batches have less padding, and TRL's means are over batches, not over tokens.
+        for key in {"total_flos", "num_tokens", "entropy", "mean_token_accuracy"} & entry.keys():
+            entry[key] = 0.0
+    torch.testing.assert_close(found["log"], expected["log"], rtol=1e-4, atol=1e-6)
+    torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=1e-3)
+    assert files(tmp_path / "run") == files(tmp_path / "plain")
+
+
+@pytest.mark.parametrize(
+    "name", ["classifier", "stream", "early_stopping", "packed_lora", "eventful"]
+)
+def test_a_worker_that_starts_at_a_boundary_ends_with_the_same_bits(
+    name: str, tmp_path: Path
+) -> None:
+    def create() -> Any:
+        return (
+            eventful(tmp_path / "out", 2) if name == "eventful" else CASES[name](tmp_path / "out")
+        )
+
+    group = SavingGroup(tmp_path)
+    expected = alone(create, group)
+    # These are the top, the middle and the end of the first epoch, and the last two boundaries.
+    for start in dict.fromkeys(group.saved[index] for index in (0, 3, 6, -2, -1)):
+        assert_identical(alone(create, SavingGroup(start=start)), expected)
+
+
+def test_the_metrics_of_a_subclass_cover_all_microbatches(tmp_path: Path) -> None:
+    expected = train(cases.packed_lora(tmp_path))["log"]
+    found = train(prepare(cases.packed_lora(tmp_path), microbatches=2))["log"]
+    assert {"num_tokens", "entropy"} < expected[0].keys()
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+
+
+def test_the_code_after_the_training_can_run_again(tmp_path: Path) -> None:
+    class Ending(SavingGroup):
+        def at_exit(self, save: Any) -> None:
+            self.save = save
+
+    def finish() -> Any:
+        result = train(trainer := prepare(eventful(tmp_path / "out", 2)))
+        group.save(tmp_path / "end")
+        return result, trainer
+
+    with new_script(group := Ending()), ThreadPoolExecutor(1) as pool:
+        expected, _ = pool.submit(finish).result()
+    again = alone(lambda: eventful(tmp_path / "out", 2), SavingGroup(start=tmp_path / "end"))
+    assert_identical(again, expected)
+
+
+@pytest.mark.parametrize("step", [3, 6])
+def test_resume_from_checkpoint_changes_no_bit_also_for_a_joiner(step: int, tmp_path: Path) -> None:
+    def create() -> Any:
+        trainer = cases.language_model(tmp_path / "out", save_strategy="steps", save_steps=3)
+        trainer.model.model.layers[0].self_attn.attention_dropout = 0.1
+        return trainer
+
+    whole, group = alone(create), SavingGroup(tmp_path)
+    resumed = alone(create, group, resume_from_checkpoint=str(tmp_path / f"out/checkpoint-{step}"))
+    assert_identical(
+        [resumed["weights"], resumed["log"][:-1]], [whole["weights"], whole["log"][:-1]]
+    )
+    # By now, the last checkpoint is another one than the first worker has found.
+    joined = alone(create, SavingGroup(start=group.saved[1]), resume_from_checkpoint=True)
+    assert_identical(joined, resumed)
+    with pytest.raises(UserError, match="started for 12 steps"):
+        alone(
+            lambda: cases.language_model(tmp_path, max_steps=20), SavingGroup(start=group.saved[1])
+        )
+
+
+def test_a_worker_saves_and_reports_only_once_it_is_the_main_one(tmp_path: Path) -> None:
+    class Tracker(TensorBoardCallback):
+        def on_train_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            events.append(f"begin {state.global_step}")
+
+        def on_log(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            events.append(f"log {state.global_step}")
+
+    class Takeover(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+            assert args.should_save == state.is_world_process_zero == group.is_main
+            assert trainer.accelerator.is_main_process == group.is_main
+            group.is_main = state.global_step >= 2
+
+    events: list[str] = []
+    with new_script(group := SavingGroup()):
+        group.is_main = False
+        trainer = prepare(cases.language_model(tmp_path, max_steps=4, disable_tqdm=False))
+        trainer.save_model()
+        trainer.save_state()
+        assert not files(tmp_path)
+        trainer.add_callback(Tracker())
+        trainer.add_callback(Takeover())
+        train(trainer)
+    assert events == ["begin 2", "log 3", "log 4", "log 4"]
+    assert type(torch.load(tmp_path / "training_args.bin", weights_only=False)) is TrainingArguments
+
+
+def test_diloco(tmp_path: Path) -> None:
+    with script_with("mode=diloco", "train.local_steps=3"):
+        result = train(prepare(eventful(tmp_path, 2)))
+    assert sorted(result["seen"]) == sorted([*range(EXAMPLES)] * 2)
+
+
+class Counting(Trainer):
+    calls = 0
+
+    def compute_loss(self, *arguments: Any, **options: Any) -> Any:
+        self.calls += 1
+        return super().compute_loss(*arguments, **options)
+
+
+class Summing(Trainer):
+    def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+        return model(inputs["input_ids"]).logits[:, 0].logsumexp(1).sum()
+
+
+class Masking(Trainer):
+    def training_step(self, model: Any, *arguments: Any) -> Any:
+        loss = super().training_step(model, *arguments)
+        model.lm_head.weight.grad = None
+        return loss
+
+
+GRPOTrainer = type("GRPOTrainer", (Trainer,), {"__module__": "trl.trainer.grpo_trainer"})
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"cls": Counting}, "changes Counting.calls"),
+        ({"cls": Summing}, "is a sum"),
+        ({"cls": Masking}, "Masking .* uses .grad"),
+        ({"cls": GRPOTrainer}, "GRPOTrainer .* generated samples"),
+        ({"auto_find_batch_size": True, "optim": "lomo"}, "auto_find_batch_size .* lomo"),
+    ],
+)
+def test_refusals(options: dict[str, Any], message: str, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=message):
+        paramserver.transformers.prepare(cases.language_model(tmp_path, **options)).train()
+
+
+@pytest.mark.parametrize(("flag", "name"), [("fsdp", "FSDP"), ("deepspeed", "DeepSpeed")])
+def test_sharding_is_refused(flag: str, name: str, tmp_path: Path) -> None:
+    trainer = cases.language_model(tmp_path)
+    setattr(trainer, f"is_{flag}_enabled", True)
+    with pytest.raises(UserError, match=name):
+        prepare(trainer)
+
+
+@pytest.mark.usefixtures("no_orphans")
+def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(tmp_path: Path) -> None:
+    gate, output = Gate(tmp_path / "gate", 7), tmp_path / "out"
+    options = ("--json", *THREADS, "--workers", "3", "--shards", "1", "--output", "run")
+    with Running(
+        "paramserver", "run", *options, cases.__file__, cwd=tmp_path, **gate.env
+    ) as running:
+
+        def registrations() -> int:
+            events = (tmp_path / "run/events.jsonl").read_text()
+            return len(re.findall(r'"kind": ?"(?:joined|recovered)"', events))
+
+        running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
+        assert len(list(tmp_path.glob("killed *"))) == 2
+        rewritten = files(output)
+        # The launcher replaces the workers, which are admitted at one of the next boundaries.
+        running.wait_until(lambda: registrations() > 3, PATIENCE)
+        gate.move(8, crawl=True)
+        running.wait_until(lambda: len(gate.arrived()) > 1, PATIENCE)
+        running.signal(signal.SIGINT)
+        _, stopped = running.finish(PATIENCE)
+    assert stopped["status"] == "stopped", running.stderr
+    assert "a step has 8 examples" in running.stderr
+    result = run_to_end(tmp_path, "--peers", "1", "--resume", "run", cases.__file__)
+    assert (result["steps"], result["examples"]) == (30, 5 * EXAMPLES)
+
+    expected = alone(lambda: eventful(tmp_path / "alone"))
+    (found,) = map(torch.load, tmp_path.glob("result-*.pt"))
+    assert_identical(found, expected)
+    assert_identical(load_file(output / "model.safetensors"), expected["weights"])
+    for epoch in range(5):
+        assert sorted(found["seen"][epoch * EXAMPLES :][:EXAMPLES]) == list(range(EXAMPLES))
+    assert files(output) == files(tmp_path / "alone")
+    last = files(output / "checkpoint-30")
+    assert rewritten == ["checkpoint-4", *(f"checkpoint-4/{name}" for name in last)]
+    state = json.loads((output / "checkpoint-30/trainer_state.json").read_text())
+    assert (tmp_path / state["best_model_checkpoint"]).is_dir()

@@ -1,0 +1,221 @@
+"""The ways in which people use transformers' ``Trainer``, each as a function that creates one.
+
+As a script, this file trains `eventful` into the directory "out". Under a gate, one worker dies in a
+microbatch, and then the main worker dies while it writes a checkpoint.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from torch.nn.functional import cross_entropy
+from torch.nn.utils.rnn import pad_sequence
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+
+import paramserver.transformers
+from tests.harness.gate import gate
+
+EXAMPLES = 41
+"""With two batches of 4 in a step, the sixth and last step of an epoch has a single example."""
+SIZES = {
+    "vocab_size": 32,
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+}
+CASES: dict[str, Callable[..., Any]] = {}
+"""The cases whose result must be that of the plain trainer."""
+
+
+def case(function: Callable[..., Any]) -> Callable[..., Any]:
+    CASES[function.__name__] = function
+    return function
+
+
+def texts(count: int = EXAMPLES) -> list[dict[str, Any]]:
+    """Return sequences of different lengths. The first two tokens are a sequence's number."""
+    generator = torch.Generator().manual_seed(count)
+    tails = [torch.randint(1, 32, (1 + i * 5 % 9,), generator=generator) for i in range(count)]
+    return [{"input_ids": [1 + i // 8, 1 + i % 8, *one.tolist()]} for i, one in enumerate(tails)]
+
+
+def pad(examples: list[dict[str, Any]]) -> dict[str, Any]:
+    ids = pad_sequence([torch.tensor(one["input_ids"]) for one in examples], batch_first=True)
+    return {"input_ids": ids, "attention_mask": ids > 0, "labels": ids.masked_fill(ids == 0, -100)}
+
+
+def pad_with_classes(examples: list[dict[str, Any]]) -> dict[str, Any]:
+    batch = pad(examples)
+    return batch | {"labels": batch["input_ids"][:, 1] % 2}
+
+
+def llama(**options: Any) -> Any:
+    torch.manual_seed(0)
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(**SIZES, **options))
+
+
+def bert() -> Any:
+    torch.manual_seed(0)
+    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=0, attention_probs_dropout_prob=0)
+    return transformers.BertForSequenceClassification(config)
+
+
+def arguments(directory: Path, cls: Any = TrainingArguments, **options: Any) -> Any:
+    defaults = {
+        "per_device_train_batch_size": 4,
+        "gradient_accumulation_steps": 2,
+        "num_train_epochs": 2,
+        "learning_rate": 0.01,
+        "logging_steps": 1,
+        "save_strategy": "no",
+        "disable_tqdm": True,
+        "use_cpu": True,
+    }
+    return cls(str(directory), **defaults | options)
+
+
+@case
+def language_model(directory: Path, cls: Any = Trainer, **options: Any) -> Any:
+    return cls(llama(), arguments(directory, **options), pad, texts(), texts(9))
+
+
+@case
+def classifier(directory: Path, **options: Any) -> Any:
+    def accuracy(output: Any) -> dict[str, float]:
+        return {"accuracy": (output.predictions.argmax(1) == output.label_ids).mean()}
+
+    args = arguments(directory, eval_strategy="epoch", logging_strategy="epoch", **options)
+    return Trainer(bert(), args, pad_with_classes, texts(43), texts(9), compute_metrics=accuracy)
+
+
+@case
+def class_weights(directory: Path) -> Any:
+    class Weighted(Trainer):
+        def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+            labels = inputs.pop("labels")
+            return cross_entropy(model(**inputs).logits, labels, torch.tensor([1.0, 5.0]))
+
+    args = arguments(
+        directory, gradient_accumulation_steps=1, train_sampling_strategy="group_by_length"
+    )
+    return Weighted(bert(), args, pad_with_classes, texts())
+
+
+@case
+def stream(directory: Path) -> Any:
+    """Its collator puts a batch into one row, which cannot be split afterward."""
+
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self) -> Iterator[Any]:
+            return iter(texts(40))
+
+    collator = transformers.DataCollatorWithFlattening()
+    return Trainer(llama(use_cache=False), arguments(directory, max_steps=12), collator, Stream())
+
+
+@case
+def early_stopping(directory: Path) -> Any:
+    options = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+    options |= {"load_best_model_at_end": True, "save_total_limit": 1, "num_train_epochs": 9}
+    trainer = language_model(directory, logging_steps=3, **options)
+    trainer.add_callback(EarlyStoppingCallback(3, 1.0))
+    return trainer
+
+
+@case
+def packed_lora(directory: Path) -> Any:
+    import datasets
+    import peft
+    import tokenizers
+    import trl
+
+    words = tokenizers.models.WordLevel({str(i): i for i in range(32)}, "0")
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=tokenizers.Tokenizer(words), pad_token="0", eos_token="2"
+    )
+    options = {"packing": True, "max_length": 12, "bf16": False, "logging_steps": 2}
+    return trl.SFTTrainer(
+        llama(),
+        arguments(directory, trl.SFTConfig, **options),
+        train_dataset=datasets.Dataset.from_list(texts()),
+        processing_class=tokenizer,
+        peft_config=peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]),
+    )
+
+
+def die_once(name: str) -> None:
+    if "GATE" in os.environ:
+        with contextlib.suppress(FileExistsError):
+            Path(name).touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Eventful(Trainer):
+    """Lists the examples on which it has trained, and logs from within a microbatch."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.seen: list[int] = []
+
+    def compute_loss(self, model: Any, inputs: Any, **options: Any) -> Any:
+        if model.training:
+            if self.state.global_step == 2 and not self.is_world_process_zero():
+                die_once("killed in a microbatch")
+            self.seen += [(a - 1) * 8 + b - 1 for a, b in inputs["input_ids"][:, :2].tolist()]
+            self.log({"width": inputs["input_ids"].shape[1]})
+        return super().compute_loss(model, inputs, **options)
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        die_once("killed while saving")
+        super()._save_rng_state(output_dir)
+
+
+class Average(TrainerCallback):
+    """Keeps a moving average that it creates only once the training has begun."""
+
+    def on_train_begin(self, *_: Any, model: Any, **__: Any) -> None:
+        self.mean = model.lm_head.weight.detach().clone()
+
+    def on_step_end(self, _: Any, state: Any, __: Any, model: Any, **___: Any) -> None:
+        self.mean.lerp_(model.lm_head.weight.detach(), 0.1)
+        gate(state.global_step)
+
+
+def eventful(directory: Path, epochs: int = 5) -> Any:
+    options = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
+    options |= {"load_best_model_at_end": True, "save_total_limit": 2, "num_train_epochs": epochs}
+    args = arguments(directory, logging_steps=5, disable_tqdm=False, **options)
+    trainer = Eventful(llama(attention_dropout=0.1), args, pad, texts(), texts(9))
+    trainer.add_callback(Average())
+    return trainer
+
+
+def train(trainer: Any, **options: Any) -> dict[str, Any]:
+    """Train and save as transformers' examples do, and return what must not depend on the workers."""
+    metrics = trainer.train(**options).metrics
+    trainer.save_model()
+    trainer.save_metrics("train", metrics)
+    trainer.save_state()
+    timed = ("runtime", "second", "time")
+    log = [
+        {name: float(value) for name, value in entry.items() if not name.endswith(timed)}
+        for entry in trainer.state.log_history
+    ]
+    means = [one.mean for one in trainer.callback_handler.callbacks if isinstance(one, Average)]
+    weights = dict(trainer.model.state_dict())
+    return {"weights": weights, "log": log, "seen": getattr(trainer, "seen", []), "means": means}
+
+
+prepare = partial(paramserver.transformers.prepare, microbatches=4)
+
+if __name__ == "__main__":
+    torch.save(train(prepare(eventful(Path("out")))), f"result-{os.getpid()}.pt")
