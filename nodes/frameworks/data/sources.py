@@ -72,7 +72,9 @@ class BatchSource:
         self._left: int | None = None  # the shared generators' checksum after the last use of them
         # With worker processes, the dataset in this process stays at its start.
         dataset = None if getattr(data, "num_workers", 0) else getattr(data, "dataset", None)
-        self._stateful = next((x for x in (data, dataset) if hasattr(x, "load_state_dict")), None)
+        # A loader that accelerate has prepared has these methods even if they cannot work.
+        owners = (data, dataset) if getattr(data, "use_stateful_dataloader", True) else (dataset,)
+        self._stateful = next((x for x in owners if hasattr(x, "load_state_dict")), None)
 
     def next(self) -> StepExamples | None:
         """Draw the next batch as a ``for`` loop would, or return None at the end."""

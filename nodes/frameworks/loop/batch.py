@@ -94,9 +94,15 @@ class Batch:
         check_loop(frame.f_code.co_filename, frame.f_lineno)
         return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
-    def microbatches(self, place: str) -> Iterator[Any]:
-        """Yield this worker's microbatches. ``place`` names the loop, such as "train.py:31"."""
-        run, self._metrics = self._run, None
+    def microbatches(self, place: str, *, never_empty: bool = False) -> Iterator[Any]:
+        """Yield this worker's microbatches.
+
+        Args:
+            place: Names the loop, such as "train.py:31".
+            never_empty: If this worker gets no microbatch, yield a `probe` instead. That is for a
+                script that reaches its optimizer only through a microbatch's forward pass.
+        """
+        run, self._metrics, self._has_yielded = self._run, None, False
         run._begin_microbatches(self)
         yield from run._rehearse(self, place)
         # What earlier steps have shown about this loop. All workers know the same.
@@ -110,6 +116,8 @@ class Batch:
         )  # scales a local step's sums up to the step's
         try:
             total, records = yield from self._reduce(place, known, parts, own, gradients)
+            if never_empty and not self._has_yielded:
+                yield from self.probe(Part(0, min(run._min_examples, self.sizes[0]), 0), gradients)
             counted = [record for record in records if record.calls] or records
             weight, unit = sum(record.weight for record in counted), self.size * known["unit"]
             scale = (
@@ -232,7 +240,7 @@ class Batch:
     ) -> Generator[Any, None, Any]:
         """Execute the body of the script's loop once, and return the result of `Gradients.stop`."""
         gradients.start(microbatch, sums)
-        self._run._microbatch = microbatch
+        self._run._microbatch, self._has_yielded = microbatch, True
         try:
             with self._script.generators.seeded(microbatch.seed):
                 yield loaded

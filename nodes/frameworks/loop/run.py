@@ -121,6 +121,7 @@ class Run(ABC):
         self._script = script = script_of(framework)
         self._description, self._max_examples = description, max_microbatch_size
         self._min_examples = 1 + description.uses_batch_statistics
+        self._splits_batches = True  # an adapter may need each batch as one microbatch
         self._microbatch: Microbatch | None = None
         self._open_batch: Batch | None = None
         self._summary: StepSummary | None = None
@@ -409,7 +410,7 @@ class Run(ABC):
         spans, start = list[Span](), 0
         for count in counts:
             parts = min(-(-wanted // len(counts)), count // self._min_examples)
-            spans += Span(start, start + count).split(max(parts, 1))
+            spans += Span(start, start + count).split(max(parts, 1) if self._splits_batches else 1)
             start += count
         return spans
 

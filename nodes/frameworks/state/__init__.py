@@ -10,7 +10,7 @@ This package imports no framework, and does not decide when the state is saved.
 """
 
 from nodes.frameworks.state.framework import NUMPY, Framework, Generators, Layout
-from nodes.frameworks.state.interpreter import advance_counters, isolate_branch
+from nodes.frameworks.state.interpreter import advance_counters, index_of, isolate_branch
 from nodes.frameworks.state.script import ScriptState, Snapshot, Variables, export_model
 from nodes.frameworks.state.trees import decode, encode
 
@@ -26,5 +26,6 @@ __all__ = [
     "decode",
     "encode",
     "export_model",
+    "index_of",
     "isolate_branch",
 ]

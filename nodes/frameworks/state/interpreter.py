@@ -27,12 +27,15 @@ from paramserver.errors import UserError
 _COUNTERS = (type(iter(range(0))), itertools.count)
 
 
-def advance_counters(iterator: object, count: int) -> None:
+def advance_counters(iterator: object, count: int) -> list[Any]:
     """Make the iterators around ``iterator`` behave as if it had already yielded ``count`` items.
 
     In ``enumerate(tqdm(run.steps(loader)))``, the progress bar is a generator that is running now, so
     it is on the call stack. The ``enumerate`` refers to it, which the garbage collector knows. Call
     this function while ``iterator`` computes its first item.
+
+    Returns:
+        The built-in iterators among them.
 
     Raises:
         UserError: One of the iterators has a position that cannot be set.
@@ -67,6 +70,13 @@ def advance_counters(iterator: object, count: int) -> None:
                         "you pass to the run, or count with run.step or with a plain enumerate()"
                     )
                 pending.append((wrapper, True))
+    return [one for one, _ in pending if type(one) in (enumerate, zip, map)]
+
+
+def index_of(counter: enumerate[Any]) -> ctypes.c_ssize_t:
+    """Return the index that an ``enumerate`` gives its next item, as a value that can be changed."""
+    # It reads its index, the first field of its C structure, after the item has arrived.
+    return ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
 
 
 def _is_iterator(value: object) -> bool:
@@ -76,8 +86,7 @@ def _is_iterator(value: object) -> bool:
 def _advance(wrapper: Any, inner: object, count: int) -> bool:
     """Advance a built-in iterator that is waiting for an item of ``inner``, or return False."""
     if type(wrapper) is enumerate:
-        # It reads its index, the first field of its C structure, after the item has arrived.
-        index = ctypes.c_ssize_t.from_address(id(wrapper) + object.__basicsize__)
+        index = index_of(wrapper)
         if index.value != wrapper.__reduce__()[1][1]:
             return False
         index.value += count

@@ -69,7 +69,7 @@ class TorchGradients:
     def backward(self, loss: Any, options: dict[str, Any]) -> None:
         """Add the gradient of a scaled loss to the current microbatch's."""
         assert self._microbatch is not None
-        self._check_untouched()
+        self.check_untouched()
         is_last = self._microbatch.calls == self._microbatch.expected_calls
         hooks = []
         for index, parameter in enumerate(self._parameters):
@@ -100,7 +100,18 @@ class TorchGradients:
         self._kinds[index] = SPARSE if grad.is_sparse else DENSE
         self._sums.add(index, grad.detach().to_dense().float().reshape(-1))
 
-    def _check_untouched(self) -> None:
+    def accept_zeroing(self) -> None:
+        """Add the total to zero wherever the script has zeroed ``.grad``, as every worker must have."""
+        for index, grad in enumerate(parameter.grad for parameter in self._parameters):
+            is_same = grad is self._earlier[index]
+            if grad is None or (
+                is_same and grad._version != self._versions[index] and not grad.any()
+            ):
+                self._earlier[index] = grad
+                self._versions[index] = None if grad is None else grad._version
+
+    def check_untouched(self) -> None:
+        """Raise `UserError` if the script has changed a ``.grad`` since the loop began."""
         for parameter, earlier, version in zip(
             self._parameters, self._earlier, self._versions, strict=True
         ):
@@ -115,7 +126,7 @@ class TorchGradients:
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
         """Hand on the remaining gradients, and return their kinds and the changes of the buffers."""
-        self._check_untouched()
+        self.check_untouched()
         if (flags := self._read_flags()) != self._flags:
             changed = zip(self._names.values(), flags, self._flags, strict=True)
             raise UserError(

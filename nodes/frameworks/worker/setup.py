@@ -73,12 +73,12 @@ class _SeedTorch:
 
 
 @contextlib.contextmanager
-def host_first() -> Iterator[None]:
+def host_first() -> Iterator[bool]:
     """Let one worker on each machine run a block first, and the other workers there after it.
 
     Use it for code that downloads or prepares data, and that does nothing if the data is there. If the
     first worker fails or dies within the block, another one takes its place. With plain ``python``, the
-    block simply runs.
+    block simply runs. The context's value is False if another worker has completed the block.
 
     Example:
         ```py
@@ -90,7 +90,7 @@ def host_first() -> Iterator[None]:
         NotReady: The lock file cannot be created in the temporary directory.
     """
     if (group := _group) is None or group.in_host_first:
-        yield
+        yield True
         return
     # A joining worker skips finished epochs, so a plain count of the blocks would differ from ours.
     caller = sys._getframe(2)
@@ -112,7 +112,7 @@ def host_first() -> Iterator[None]:
             fcntl.flock(descriptor, fcntl.LOCK_EX)  # the kernel releases it if this process dies
         if was_done := is_done():
             fcntl.flock(descriptor, fcntl.LOCK_UN)
-        yield
+        yield not was_done
         if not was_done:
             os.write(descriptor, entry)
     finally:
