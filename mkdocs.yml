@@ -18,6 +18,7 @@ nav:
       - tutorials/pytorch.md
   - Your own script:
       - how-to/pytorch.md
+      - how-to/accelerate.md
       - how-to/pytorch-embeddings.md
       - how-to/transformers.md
       - how-to/jax.md

@@ -1,0 +1,256 @@
+"""The ways in which people write accelerate loops, each as a function that returns what it has trained.
+
+A pattern takes a class, which is either the product's ``Accelerator`` or accelerate's own. As a script,
+this file runs the named patterns as consecutive phases, and each worker saves its own results.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import accelerate
+import torch
+from accelerate.state import AcceleratorState, GradientState
+from accelerate.tracking import GeneralTracker
+from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.optim import SGD, Adam, lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from tqdm import tqdm
+
+import paramserver.accelerate
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.torch.state import TORCH
+from tests.harness.gate import gate
+
+Pattern = Callable[[Any], Any]
+
+PATTERNS: dict[str, Pattern] = {}
+"""The patterns whose result must be that of accelerate in one process."""
+
+
+def pattern(function: Pattern) -> Pattern:
+    PATTERNS[function.__name__] = function
+    return function
+
+
+def reset() -> None:
+    """Forget the settings that accelerate shares between its instances."""
+    AcceleratorState._reset_state(reset_partial_state=True)
+    GradientState._reset_state()
+
+
+def plain(microbatches: int | None = None, **options: Any) -> Any:
+    return accelerate.Accelerator(**options)
+
+
+def execute(name: str, accelerator: Any = paramserver.accelerate.Accelerator) -> Any:
+    reset()
+    torch.manual_seed(0)
+    return (PATTERNS | {"saving": saving})[name](partial(accelerator, cpu=True))
+
+
+def epochs(accelerator: Any, count: int) -> Any:
+    return accelerator.run.epochs(count) if hasattr(type(accelerator), "run") else range(count)
+
+
+def mlp() -> nn.Sequential:
+    return nn.Sequential(nn.Linear(6, 9), nn.Tanh(), nn.Linear(9, 4))
+
+
+def loader(**options: Any) -> DataLoader:
+    """Return a loader of five batches, the last one short. Some targets are ignored, as padding is."""
+    x, y = torch.randn(41, 6), torch.randint(4, (41,))
+    y[::5] = -100
+    return DataLoader(TensorDataset(x, y), **{"batch_size": 9, "shuffle": True, **options})
+
+
+@pattern
+def accumulation_by_hand(accelerator: Any) -> Any:
+    """The loop of accelerate's nlp_example.py, in which only the ``Accelerator`` has changed."""
+    accelerator, model = accelerator(microbatches=4), mlp()
+    optimizer = Adam(model.parameters(), 0.05)
+    scheduler = lr_scheduler.LinearLR(optimizer, 0.1, total_iters=6)
+    model, optimizer, train, held_out, scheduler = accelerator.prepare(
+        model, optimizer, loader(), loader(shuffle=False), scheduler
+    )
+    for _ in range(3):
+        model.train()
+        for step, (x, y) in enumerate(train):
+            loss = cross_entropy(model(x), y)
+            loss = loss / 2
+            accelerator.backward(loss)
+            if step % 2 == 0:
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+        model.eval()
+        gathered = []
+        for x, _ in held_out:
+            with torch.no_grad():
+                gathered.append(accelerator.gather_for_metrics(model(x)))
+    return model.state_dict(), torch.cat(gathered)
+
+
+@pattern
+def accumulate(accelerator: Any) -> Any:
+    """The loop of Hugging Face's no_trainer scripts, with a moving average as in diffusers."""
+    accelerator, model = accelerator(gradient_accumulation_steps=2), mlp()
+    optimizer, average = SGD(model.parameters(), 0.5, 0.9), copy.deepcopy(model)
+    model, optimizer, train = accelerator.prepare(model, optimizer, loader())
+    scheduler = accelerator.prepare(lr_scheduler.StepLR(optimizer.optimizer, 2, 0.7))
+    completed_steps, history = 0, []
+    for _ in epochs(accelerator, 3):
+        for step, (x, y) in enumerate(tqdm(train, disable=True), 1):
+            with accelerator.accumulate(model):
+                loss = cross_entropy(model(x), y)
+                accelerator.backward(loss)
+                if accelerator.sync_gradients:
+                    norm = accelerator.clip_grad_norm_(model.parameters(), 0.3)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                completed_steps += 1
+                history.append([step, accelerator.gather(loss).item(), norm.item()])
+                for kept, new in zip(average.parameters(), model.parameters(), strict=True):
+                    kept.data.lerp_(new.data, 0.1)
+            if completed_steps >= 8:
+                break
+    return model.state_dict(), average.state_dict(), torch.tensor(history)
+
+
+def fit(accelerator: Any, data: Any) -> Any:
+    """Zero the gradients first, and stop through a trigger, as accelerate's early_stopping.py does."""
+    model = mlp()
+    model, optimizer, data = accelerator.prepare(model, SGD(model.parameters(), 0.2), data)
+    losses = []
+    for _ in epochs(accelerator, 3):
+        for x, y in data:
+            optimizer.zero_grad(set_to_none=len(losses) % 2 == 0)
+            loss = cross_entropy(model(x), y)
+            accelerator.backward(loss)
+            optimizer.step()
+            if accelerator.sync_gradients:
+                losses.append(loss.item())
+            if len(losses) == 13 and accelerator.is_main_process:
+                accelerator.set_trigger()
+            if accelerator.check_trigger():
+                break
+    return model.state_dict(), torch.tensor(losses)
+
+
+@pattern
+def seedable_sampler(accelerator: Any) -> Any:
+    config = DataLoaderConfiguration(use_seedable_sampler=True)
+    return fit(accelerator(microbatches=2, dataloader_config=config), loader())
+
+
+class Stream(IterableDataset):
+    def __init__(self) -> None:
+        self.examples, self.epoch = list(loader().dataset), 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.examples[self.epoch :])
+
+
+@pattern
+def stream(accelerator: Any) -> Any:
+    return fit(accelerator(microbatches=3), DataLoader(Stream(), 9))
+
+
+@pattern
+def bfloat16(accelerator: Any) -> Any:
+    return fit(accelerator(microbatches=2, mixed_precision="bf16"), loader())
+
+
+@pattern
+def loss_scaling(accelerator: Any) -> Any:
+    accelerator = accelerator(microbatches=2)
+    accelerator.scaler = torch.amp.GradScaler("cpu", growth_interval=4)  # only a GPU gets its own
+    return fit(accelerator, loader()), accelerator.scaler.get_scale()
+
+
+class Lines(GeneralTracker):
+    """Appends each logged step to a file."""
+
+    name, requires_logging_directory, tracker = "lines", False, None
+
+    def start(self) -> None:
+        self.path = Path("output/steps")
+
+    def log(self, values: Any, step: int | None = None) -> None:
+        with self.path.open("a") as file:
+            print(step, file=file)
+
+
+def saving(accelerator: Any) -> Any:
+    """Train for 50 steps with dropout, count the examples, and write to the directory "output".
+
+    The parameter "visits" grows by 1 / 16 for each time that an example is trained.
+    """
+    project = ProjectConfiguration("output", automatic_checkpoint_naming=True, total_limit=24)
+    accelerator = accelerator(
+        gradient_accumulation_steps=4, project_config=project, log_with=Lines()
+    )
+    if accelerator.is_main_process:
+        Path("output").mkdir(exist_ok=True)
+        with Path("set_up").open("a") as file:
+            print("once", file=file)
+    accelerator.wait_for_everyone()
+    with accelerator.main_process_first():
+        data = TensorDataset(torch.randn(160, 6), torch.randint(4, (160,)), torch.arange(160))
+    model = nn.Sequential(nn.Dropout(0.2), *mlp())
+    optimizer = SGD(model.parameters(), 0.1, 0.9)
+    model.visits = nn.Parameter(torch.zeros(160))
+    optimizer.add_param_group({"params": model.visits, "lr": 1.0, "momentum": 0.0})
+    model, optimizer, train = accelerator.prepare(
+        model, optimizer, DataLoader(data, 4, shuffle=True)
+    )
+    accelerator.init_trackers("test")
+    completed_steps, total_loss = 0, 0.0
+
+    def die_once(models: Any, weights: Any, directory: Path) -> None:
+        if completed_steps == 44 and Path("kill_the_saver").exists():
+            Path("kill_the_saver").unlink()
+            Path(directory, "model.safetensors").write_text("half")
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    accelerator.register_save_state_pre_hook(die_once)
+    for _ in epochs(accelerator, 5):
+        for x, y, indices in train:
+            gate(completed_steps)
+            with accelerator.accumulate(model):
+                loss = cross_entropy(model(x), y) - model.visits[indices].mean()
+                accelerator.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                completed_steps += 1
+                total_loss += loss.item()
+                accelerator.log({"loss": loss.item()}, step=completed_steps)
+            if completed_steps % 2 == 0 and accelerator.sync_gradients:
+                accelerator.save_state()
+    accelerator.wait_for_everyone()
+    accelerator.save_model(accelerator.unwrap_model(model), "output")
+    accelerator.save(total_loss, "output/total.pt")
+    accelerator.end_training()
+    return model.state_dict(), total_loss
+
+
+if __name__ == "__main__":
+    for chosen in sys.argv[1:]:
+        result = execute(chosen)
+        if not script_of(TORCH).is_catching_up:
+            torch.save(result, f"{chosen}-{os.getpid()}.pt")
