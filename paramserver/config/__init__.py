@@ -89,7 +89,7 @@ if TYPE_CHECKING:
         RateValue,
         rate_at,
     )
-    from paramserver.config.spec.reduction import children, is_subtree, parent, subtrees
+    from paramserver.config.spec.reduction import children, is_subtree, siblings, subtrees
     from paramserver.config.spec.rows import (
         DEFAULT_ROW_SLICES,
         KEY_BYTES,

@@ -17,6 +17,8 @@ The shard adds [2, 3) to B's [3, 4) and then adds the two halves, which gives 0 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from paramserver.base import Span
 
 
@@ -48,15 +50,19 @@ def children(subtree: Span) -> tuple[Span, Span]:
     return Span(subtree.start, middle), Span(middle, subtree.stop)
 
 
-def parent(subtree: Span, microbatches: int) -> Span:
-    """Return the smallest subtree that strictly contains ``subtree``, which must not be the root."""
+def siblings(subtree: Span, microbatches: int) -> Iterator[tuple[Span, Span]]:
+    """Yield the sibling and the parent of each node on the way from ``subtree`` to the root.
+
+    A sum is only ever added to that of its sibling. This fixes the order of the additions.
+    """
     size = 1 << (len(subtree) - 1).bit_length()
-    while True:
+    while len(subtree) < microbatches:
+        start = (subtree.start & -size) ^ size
+        if start < microbatches:  # otherwise the sibling is cut off
+            sibling = Span(start, min(start + size, microbatches))
+            subtree = Span(min(start, subtree.start), max(sibling.stop, subtree.stop))
+            yield sibling, subtree
         size *= 2
-        start = subtree.start & -size
-        stop = min(start + size, microbatches)
-        if stop - start > len(subtree):
-            return Span(start, stop)
 
 
 def is_subtree(span: Span, microbatches: int) -> bool:

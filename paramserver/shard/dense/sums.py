@@ -20,7 +20,7 @@ from typing import cast
 import numpy as np
 
 from paramserver.base import Doubles, Floats, Span
-from paramserver.config import Combine, parent
+from paramserver.config import Combine, siblings
 from paramserver.shard.jobs import Sum
 from paramserver.shard.replication.messages import EncodedSum
 from paramserver.shard.rows.update import RowSums, add_lazily
@@ -205,17 +205,12 @@ class StepSums:
                 replaced.free()
         self.received += len(span)
         self.examples += new.examples
-        # A sum is only ever added to its sibling in the tree. This fixes the order of the additions.
-        while len(span) < microbatches:
-            above = parent(span, microbatches)
-            is_left = above.start == span.start
-            sibling = self._held.get(span.stop if is_left else above.start)
-            if sibling is None or len(sibling.span) + len(span) < len(above):
+        for other, above in siblings(span, microbatches):
+            if (sibling := self._held.get(other.start)) is None or sibling.span != other:
                 break
-            self._pop(sibling.span.start)
-            span = above
+            self._pop(other.start)
             new = SubtreeSum(
-                span,
+                above,
                 new.examples + sibling.examples,
                 new.weight + sibling.weight,
                 new.norm + sibling.norm,

@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import Span
-from paramserver.config import parent
+from paramserver.config import siblings
 from paramserver.errors import BadMessage, OutOfMemory, UserError
 from paramserver.rpc import size_class
 from paramserver.shard.dense.sums import HeldBody
@@ -108,14 +108,11 @@ class ReducedChunk:
         """
         for start in [start for start in self.sums if span.start <= start < span.stop]:
             self.sums.pop(start)[1].release()
-        while len(span) < self.parts:
-            above = parent(span, self.parts)
-            is_left = above.start == span.start
-            sibling = self.sums.get(span.stop if is_left else above.start)
-            if sibling is None or len(sibling[0]) + len(span) < len(above):
+        for other, above in siblings(span, self.parts):
+            if other.start not in self.sums or self.sums[other.start][0] != other:
                 break
-            del self.sums[sibling[0].start]
-            left, right = (new, sibling[1]) if is_left else (sibling[1], new)
+            _, sibling = self.sums.pop(other.start)
+            left, right = (new, sibling) if span.start < other.start else (sibling, new)
             span, new = above, self._combine(left, right, spare)
         keeps_body = may_borrow and len(span) < self.parts
         self.sums[span.start] = span, new if keeps_body else self.own(new, spare)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base.spans import Span
-from paramserver.config.spec.reduction import children, is_subtree, parent, subtrees
+from paramserver.config.spec.reduction import children, is_subtree, siblings, subtrees
 
 
 @pytest.mark.parametrize("microbatches", [1, 2, 3, 5, 8, 11, 17])
@@ -13,7 +13,9 @@ def test_subtrees_and_parents(microbatches: int) -> None:
     nodes = [Span(0, microbatches)]
     for node in nodes:
         for child in children(node) if len(node) > 1 else ():
-            assert parent(child, microbatches) == node
+            (other,) = {*children(node)} - {child}
+            above = [(other, node), *siblings(node, microbatches)]
+            assert [*siblings(child, microbatches)] == above
             nodes.append(child)
     for start in range(microbatches + 1):
         for stop in range(microbatches + 2):
