@@ -19,7 +19,7 @@ from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress
 
-FORMAT = "paramserver-checkpoint/6"
+FORMAT = "paramserver-checkpoint/7"
 MAX_MANIFEST_BYTES = 32 << 20
 
 

@@ -189,10 +189,8 @@ class LocalSteps(NamedTuple):
     Attributes:
         epoch: Index of the epoch, from 0.
         batches: Positions of each step's minibatch in the epoch's order. In BSP, some may be empty.
-        rate: The learning rate that the run's schedule gives for ``update``.
+        rate: The learning rate that the run's schedule gives for the first step.
         momentum: The scheduled momentum, or None for the optimizer's default.
-        update: The position of the first step in the run's schedule. In DiLoCo it counts the
-            minibatches of all workers; otherwise it counts the updates of the table.
         add: True if the result is to be added to that of the previous call. Downpour SGD sets it
             when a pull falls between two steps of one push.
     """
@@ -201,7 +199,6 @@ class LocalSteps(NamedTuple):
     batches: Sequence[Span]
     rate: float
     momentum: float | None = None
-    update: int = 0
     add: bool = False
 
 

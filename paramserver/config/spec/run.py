@@ -166,8 +166,6 @@ class RunSpec(FrozenModel):
             the table's optimizer applies the workers' mean change after every ``local_steps`` steps
             of the fastest worker.
         epochs: The total number of epochs, including pretraining.
-        max_steps: If set (BSP only), training ends after this many steps, even within an epoch,
-            which is then reported and validated like a whole one. A resumed run may change it.
         pretraining: The layers that are pretrained, in order, during the first epochs.
         examples: The size of the training set.
         test_examples: The size of the test set.
@@ -202,7 +200,6 @@ class RunSpec(FrozenModel):
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     diloco: DilocoSpec | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
-    max_steps: Count | None = None
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
     examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
     test_examples: Annotated[int, Field(ge=0, le=MAX_EXAMPLES)] = 0
@@ -226,11 +223,6 @@ class RunSpec(FrozenModel):
     def _check(self) -> Self:
         if self.max_workers is not None and self.max_workers < self.min_workers:
             raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
-        counts_steps = self.table.consistency == "bsp"
-        if self.max_steps is not None and (
-            not counts_steps or self.uses_solver or self.pretraining
-        ):
-            raise ValueError("max_steps requires BSP, without a solver or pretraining")
         if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
             raise ValueError(
                 'sparse tables require mode "gradient", a dense weight, and no pretraining'

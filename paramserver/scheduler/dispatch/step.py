@@ -120,11 +120,6 @@ class BspSteps:
         return self.assignments[-1].window.end if self.assignments else self.number
 
     @property
-    def at_limit(self) -> bool:
-        """True if `RunSpec.max_steps` steps are closed."""
-        return self.spec.max_steps is not None and self.number >= self.spec.max_steps
-
-    @property
     def next_rate(self) -> float | None:
         """The learning rate that an operator has set for the next step to finish, or None if unset."""
         return self.assignments[0].window.learning_rate if self.assignments else self.learning_rate
@@ -135,7 +130,7 @@ class BspSteps:
         """Assign more steps if few assigned steps remain; return True if any were assigned.
 
         Windows end where the workers must wait for the scheduler: at a validation, after the last
-        epoch or step, and after every step of a solver.
+        epoch, and after every step of a solver.
 
         Args:
             stride: Examples per step.
@@ -157,7 +152,6 @@ class BspSteps:
         if before >= needed + ahead - ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
         target = needed + (0 if self.spec.uses_solver else ahead)
-        target = min(target, self.spec.max_steps or target)
         while self.horizon < target and (following := self._next_position()) is not None:
             epoch, start = following
             self._grow_microbatches(stride, workers, now)
@@ -374,7 +368,6 @@ class BspSteps:
         self.last_sums, self.last_stop = MetricSums(), minibatch.stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
-        statistics.stride = window.stride
         statistics.count_step(self.last_sums, len(minibatch), now)
         statistics.pushes[0] += window.microbatches
         statistics.staleness.add(0)
@@ -392,8 +385,6 @@ class BspSteps:
         if epoch_done:
             statistics.count_epoch(self.epoch_sums, journal, now)
             self.epoch_sums = MetricSums()
-        elif self.at_limit:
-            statistics.report_epoch(self.epoch + 1, self.epoch_sums, journal, now)
 
     def advance_minibatch(self) -> None:
         """Move past the last closed step's minibatch, wrapping around to the next epoch."""

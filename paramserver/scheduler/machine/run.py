@@ -170,19 +170,14 @@ class Run:
         return self.phase is not Phase.TRAIN or not self.workers.enabled_count
 
     @property
-    def _last_epoch(self) -> int:
-        """The number, from 1, of the last epoch that has ended or that the step limit has cut short."""
-        return self.statistics.epochs_done + (self.step.at_limit and self.step.position > 0)
-
-    @property
     def _is_complete(self) -> bool:
-        """True if the last epoch or the last step is done."""
-        return self.statistics.epochs_done >= self.spec.epochs or self.step.at_limit
+        """True if the last epoch is done."""
+        return self.statistics.epochs_done >= self.spec.epochs
 
     @property
     def _should_validate(self) -> bool:
         """True if there is a validation set and the last epoch trained the whole model."""
-        past_pretraining = self._last_epoch > self.spec.pretraining_epochs
+        past_pretraining = self.statistics.epochs_done > self.spec.pretraining_epochs
         return past_pretraining and self.spec.validation_examples > 0
 
     def seconds(self, now: float) -> float:
@@ -239,7 +234,7 @@ class Run:
             self.phase = Phase.SOLVE
             self.reschedule()
         else:
-            self._after_update(self._last_epoch > epochs, now)
+            self._after_update(self.statistics.epochs_done > epochs, now)
 
     def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
         """Continue the run after the driver's solver, such as L-BFGS, has set the weights for `step`.
@@ -373,7 +368,7 @@ class Run:
         assert evaluation is not None
         if evaluation.remaining:
             return
-        total, epochs = evaluation.total(), self._last_epoch
+        total, epochs = evaluation.total(), self.statistics.epochs_done
         if not math.isfinite(total.loss):
             what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
             pretraining = 0 < epochs <= self.spec.pretraining_epochs
@@ -391,7 +386,7 @@ class Run:
         if (error := self.early_stopping.missing_metric(total)) is not None:
             self.fail(error, UserError.exit_code, now)
             return
-        epochs = self._last_epoch
+        epochs = self.statistics.epochs_done
         self.statistics.count_validation(total)
         reason = self.early_stopping.record(epochs, self.statistics.steps, total)
         is_best = self.early_stopping.is_best
@@ -522,8 +517,6 @@ class Run:
             self.workers.disable(name, now)
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
-        if self.in_bsp and (step.at_limit or not step.position):  # a limit may have split an epoch
-            unvalidated = saved.steps > stopping.validated_steps
         if unvalidated and not self.spec.uses_solver and self._should_validate:
             self._evaluate("validation", now)
         else:

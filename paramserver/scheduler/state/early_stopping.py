@@ -57,11 +57,6 @@ class EarlyStopping:
         return self.history.last["epoch"] if self.history.last is not None else 0
 
     @property
-    def validated_steps(self) -> int:
-        """The number of steps before the latest validation; 0 if there was none."""
-        return self.history.last["steps"] if self.history.last is not None else 0
-
-    @property
     def is_best(self) -> bool:
         """True if the latest validation is the best so far."""
         return self.history.last is not None and self.history.last == self.history.best

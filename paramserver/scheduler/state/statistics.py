@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -125,8 +124,6 @@ class Statistics(Totals):
         started: Start time of training, shifted so that `seconds` counts training time only.
         ended: End time of training.
         fixed_rate: The operator's learning rate, once it applies to the next update.
-        stride: The number of examples per step in the last closed BSP step; None until a step has
-            closed.
     """
 
     spec: Spec = field(repr=False)
@@ -137,7 +134,6 @@ class Statistics(Totals):
     started: float | None = None
     ended: float | None = None
     fixed_rate: float | None = None
-    stride: Annotated[Count, Field(gt=0)] | None = None
 
     def start(self, now: float, *, elapsed: float = 0.0) -> None:
         """Start the training clock at `elapsed`, the seconds trained in earlier attempts."""
@@ -176,7 +172,7 @@ class Statistics(Totals):
 
     @property
     def total_examples(self) -> int:
-        """The number of examples after which training ends, at the current batch size.
+        """The number of examples after which training ends.
 
         For a script it is an estimate, or 0 if the length of its loops is unknown.
         """
@@ -186,22 +182,14 @@ class Statistics(Totals):
             if self.planned_steps and self.steps:
                 return self.examples * max(self.planned_steps, self.steps) // self.steps
             return self.examples_per_epoch * (self.planned_epochs or 0) * bool(self.epochs_done)
-        spec, size = self.spec, self.spec.examples
-        if spec.max_steps is None:
-            return size * spec.epochs
-        stride = self.stride or spec.batch_size * spec.local_steps
-        steps, rest = max(spec.max_steps - self.steps, 0), -self.examples % size
-        if steps * stride <= rest:
-            return min(self.examples + steps * stride, size * spec.epochs)
-        epochs, steps = divmod(steps - math.ceil(rest / stride), math.ceil(size / stride))
-        return min(self.examples + rest + epochs * size + steps * stride, size * spec.epochs)
+        return self.spec.examples * self.spec.epochs
 
     @property
     def total_epochs(self) -> int:
         """The number of the epoch in which training ends; for a script, 0 if that is unknown."""
         if self.spec.runs_script:
             return max(self.planned_epochs, self.epochs_done) if self.planned_epochs else 0
-        return -(-self.total_examples // self.spec.examples)
+        return self.spec.epochs
 
     @property
     def examples_per_epoch(self) -> int:
@@ -257,10 +245,7 @@ class Statistics(Totals):
             self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()
 
     def report_epoch(self, number: int, epoch: MetricSums, journal: Journal, now: float) -> None:
-        """Add the end of epoch `number`, counted from 1, to the journal.
-
-        This is also called for an epoch that `RunSpec.max_steps` has cut short.
-        """
+        """Add the end of epoch `number`, counted from 1, to the journal."""
         layer = self.spec.pretraining_layer_at(number - 1)
         self.last_epoch = epoch
         journal.epochs.append(

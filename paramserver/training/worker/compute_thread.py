@@ -239,13 +239,15 @@ class ComputeThread:
     ) -> StepResult:
         """Take one local step per minibatch; `train` and `LocalSteps` describe the arguments.
 
+        ``update`` is the position of the first step in the run's schedule.
+
         Raises:
             UserError: The `Compute` cannot take the local steps of this run's mode.
         """
         if self._local is None:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
         rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
-        steps = LocalSteps(epoch, batches, rate, momentum, update, add)
+        steps = LocalSteps(epoch, batches, rate, momentum, add)
         result = await self.run(self._local.train_locally, weights, steps, out)
         return self._checked(result)
 

@@ -1,4 +1,4 @@
-"""Runs whose workers send microbatch weights, up to a step limit."""
+"""Runs whose workers send microbatch weights."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ import numpy as np
 import pytest
 
 from nodes.builtin.driver.resume import resume_plan
-from nodes.builtin.driver.task import RecipeTask
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.runs.saved import load_latest
-from paramserver.config.spec.run import RunSpec
 from paramserver.errors import UserError
 from paramserver.training.task import Compute, StepResult
 from paramserver.training.worker.compute_thread import with_valid_weight
@@ -32,30 +30,15 @@ class Weighted(Wrapped):
         return replace(result, weight=result.examples * (1.1 + start % 7))
 
 
-async def test_result_is_bit_identical_across_workers_and_a_raised_step_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    recipe = recipe_of(train__optimizer="adamw", train__microbatches=5, data__validation=0.1)
-    original, states = RecipeTask.spec, []
-
-    def limit_to(steps: int) -> None:
-        def limited(*arguments: Any) -> RunSpec:
-            return original(*arguments).model_copy(update={"max_steps": steps})
-
-        monkeypatch.setattr(RecipeTask, "spec", limited)
-
+async def test_result_is_bit_identical_across_workers_and_a_resume(tmp_path: Path) -> None:
+    settings = {"train__optimizer": "adamw", "train__microbatches": 5, "data__validation": 0.1}
+    first, recipe = (recipe_of(train__epochs=epochs, **settings) for epochs in (1, 2))
     wraps: Any = {f"worker-{number}": Weighted for number in range(5)}
-    limit_to(7)
-    result, expected = await train(
-        recipe, tmp_path / "whole", shards=1, workers=1, wrap=wraps, progress=states.append
-    )
-    assert (result.status, result.steps, result.stopped_because) == ("done", 7, None)
-    assert states[-1]["validation"]["last"]["steps"] == 7
+    result, expected = await train(recipe, tmp_path / "whole", shards=1, workers=1, wrap=wraps)
+    assert result.status == "done"
 
-    limit_to(3)
-    result, early = await train(recipe, tmp_path, shards=2, workers=3, wrap=wraps)
+    result, early = await train(first, tmp_path, shards=2, workers=3, wrap=wraps)
     assert (early != expected).any()
-    limit_to(7)
     assert result.checkpoint is not None
     plan = resume_plan(load_latest(Path(result.checkpoint)), plan_of(recipe))
     async with cluster(shards=1, workers=2, wrap=wraps) as running:

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 21, "d2e2e4946e39bc7177fa4b99fd32c0c14a554230c5768dd58524639a1dfcabfd"
+STATES = 22, "9ccd3f752c2c32eae2a9672a5766eb4ea9c221389c1cb20b65c6f041ddf26c07"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -1,18 +1,15 @@
-"""Step limits, weighted metrics, and runs whose workers own the optimizer."""
+"""Weighted metrics, and runs whose workers own the optimizer."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
-from pydantic import ValidationError
 
-from paramserver.config.spec.run import Phase
 from paramserver.errors import Rejected
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import (
-    BestModelSaved,
     Evaluate,
     ResumeRun,
     SetBatchSize,
@@ -33,91 +30,16 @@ from tests.harness.runs import (
 
 
 def started(**other: Any) -> Run:
-    """Start a run of two epochs; each has six steps of 16 examples and one of 4."""
+    """Start a run whose steps have 16 examples."""
     run = Run(spec(test_examples=0, **other), 0.0)
     start_run(run, A)
     return run
 
 
-def resumed(run: Run, **changes: Any) -> Run:
-    later = Run(run.spec.model_copy(update={"resumed": True, **changes}), 0.0)
+def resumed(run: Run) -> Run:
+    later = Run(run.spec.model_copy(update={"resumed": True}), 0.0)
     apply_event(later, ResumeRun("run", run.progress(0.0), run.step.number), 0.0)
     return later
-
-
-def work_once(run: Run) -> None:
-    if run.evaluations.pending_best is not None:
-        apply_event(run, BestModelSaved("run", run.evaluations.pending_best), 0.0)
-    else:
-        apply_event(run, report(A, **results_for(request_work(run, A, 0.0))), 0.0)
-
-
-def finish(run: Run) -> None:
-    for _ in range(100):
-        if run.finished:
-            return
-        work_once(run)
-        assert run.step.horizon <= max(run.spec.max_steps or 14, run.step.first)
-    raise AssertionError(f"{run} does not end")
-
-
-def events(run: Run, kind: str) -> list[tuple[int, int]]:
-    found: list[Any] = [event for event in run.journal.dump() if event["kind"] == kind]
-    return [(event["epoch"], event["step"]) for event in found]
-
-
-@pytest.mark.parametrize("validates", [False, True])
-@pytest.mark.parametrize(
-    ("limit", "examples", "ends"),
-    [
-        (1, 16, [(1, 1)]),
-        (6, 96, [(1, 6)]),
-        (7, 100, [(1, 7)]),
-        (9, 132, [(1, 7), (2, 9)]),
-        (99, 200, [(1, 7), (2, 14)]),
-    ],
-)
-def test_run_is_done_at_the_step_limit(
-    limit: int, examples: int, ends: list[tuple[int, int]], validates: bool
-) -> None:
-    run = started(max_steps=limit, validation_examples=10 * validates)
-    while not run.finished:
-        state = describe(run, 0.0)
-        assert (state["total_examples"], state["total_epochs"]) == (examples, len(ends))
-        work_once(run)
-    state = describe(run, 0.0)
-    assert (state["status"], state["stopped_because"]) == ("done", None)
-    assert (state["examples"], state["total_examples"]) == (examples, examples)
-    assert events(run, "epoch") == ends
-    assert events(run, "validation") == ends * validates
-
-
-@pytest.mark.parametrize(("limit", "validations"), [(2, []), (3, []), (9, [(1, 7), (2, 9)])])
-def test_resume_continues_to_a_higher_limit(limit: int, validations: list[tuple[int, int]]) -> None:
-    run = started(max_steps=3, validation_examples=10)
-    finish(run)
-    later = resumed(run, max_steps=limit)
-    finish(later)
-    assert (later.status, later.step.number) == ("done", max(limit, 3))
-    assert events(later, "validation") == validations
-
-
-def test_resume_repeats_an_unfinished_validation() -> None:
-    run = started(max_steps=3, validation_examples=10)
-    while run.phase is not Phase.VALIDATE:
-        work_once(run)
-    run = resumed(run)
-    finish(run)
-    assert events(run, "validation") == [(1, 3)]
-    run = resumed(run, max_steps=None)
-    while run.phase is not Phase.VALIDATE:  # the same epoch again, now complete
-        work_once(run)
-    assert resumed(run).phase is Phase.VALIDATE
-
-
-def test_step_limit_requires_bsp() -> None:
-    with pytest.raises(ValidationError, match="max_steps requires BSP"):
-        spec("asp", microbatches=1, max_steps=3)
 
 
 def step_with(run: Run, weights: list[float | None]) -> None:
@@ -133,7 +55,7 @@ def step_with(run: Run, weights: list[float | None]) -> None:
 
 
 def test_metrics_are_divided_by_the_weight() -> None:
-    run = started(max_steps=3, validation_examples=10)
+    run = started(examples=48, validation_examples=10)
     step_with(run, [0, 0, 0, 0])
     assert (describe(run, 0.0)["metrics"], describe(run, 0.0)["loss"]) == ({}, None)
     step_with(run, [None, 0, 30, 6])
