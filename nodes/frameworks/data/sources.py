@@ -23,7 +23,7 @@ import numpy as np
 
 from nodes.frameworks.data.batches import Part, StepExamples, split_batch
 from nodes.frameworks.data.probes import Probe
-from nodes.frameworks.state import Framework, Generators, decode, encode
+from nodes.frameworks.state import Framework, Generators, decode, encode, is_generator
 from paramserver.errors import UserError
 
 MAX_RECORDS = 128
@@ -31,7 +31,6 @@ MAX_MARK_INTERVAL = 64
 """The most batches between two marks. A replay is verified by the batches of one or two intervals."""
 MAX_INDICES = 1 << 18
 """A sampler's list with more numbers than this is too slow to save in each pass."""
-_GENERATORS = ("Generator", "Random", "RandomState")
 
 Predict = Callable[[int, int], Sequence[Part]]
 """Maps a batch's index in its pass and its size to the parts that this worker will likely load."""
@@ -210,8 +209,7 @@ def _private(owner: Any, sampler: bool, framework: Framework) -> dict[str, Any]:
         "attributes": {
             name: value
             for name, value in getattr(owner, "__dict__", {}).items()
-            if (counts and _is_indices(value))
-            or (type(value).__name__.endswith(_GENERATORS) and framework.capture(value))
+            if (counts and _is_indices(value)) or is_generator(value)
         }
     }
 

@@ -201,6 +201,12 @@ class JaxRun(Run):
                 "joining worker needs: pass it to prepare(), or keep it in run.state"
             )
 
+    def _is_combined(self, value: Any) -> bool:
+        leaves = {id(leaf) for leaf in named_leaves(self._tree).values() if is_variable(leaf)}
+        return is_mutable(value) and all(
+            id(leaf) in leaves for leaf in named_leaves(value).values()
+        )
+
     def _gradients(self) -> JaxGradients:
         self._collecting = JaxGradients(
             Changes(self._tree), self._structure, stays_on_device=self._steps_alone

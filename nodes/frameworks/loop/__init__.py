@@ -9,7 +9,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `drift` checks that the workers still have the same state.
 - `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
-- `variables` finds code that reads one worker's results as if they were the step's.
+- `variables` refuses code that reads one worker's results as if they were the step's.
 """
 
 from nodes.frameworks.loop.batch import Batch

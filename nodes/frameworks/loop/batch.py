@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
-from nodes.frameworks.loop.variables import check_loop
+from nodes.frameworks.loop.variables import MicrobatchLoop
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
@@ -62,7 +62,7 @@ class Batch:
         size: The number of examples in the whole step.
         sizes: The number of examples in each of the step's batches, of which there are several with
             ``run.steps(loader, accumulate=N)``.
-        outputs: After a loop, the `Microbatch.output` of each of the step's microbatches, in order.
+        outputs: After a loop, what each of the step's microbatches has passed to ``run.output``.
     """
 
     def __init__(self, run: Run, examples: StepExamples, *, compares_content: bool) -> None:
@@ -71,7 +71,7 @@ class Batch:
         self.outputs: list[Any] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
-        self._step = run.step
+        self._step, self._generators = run.step, run._generators
         self._metrics: dict[str, float] | None = None
 
     @property
@@ -90,8 +90,13 @@ class Batch:
         return self._metrics
 
     def __iter__(self) -> Iterator[Any]:
-        frame = sys._getframe(1)
-        check_loop(frame.f_code.co_filename, frame.f_lineno)
+        run, frame = self._run, sys._getframe(1)
+        if frame.f_code.co_qualname == "tqdm.__iter__" and frame.f_back:
+            frame = frame.f_back
+        if (key := (frame.f_code.co_filename, frame.f_lineno)) not in run._loops:
+            run._loops[key] = MicrobatchLoop(frame, run._is_combined)
+        run._loops[key].refuse_reads([variable for _, variable in self._script.state.unshared])
+        self._generators = [*run._generators, *run._loops[key].generators(frame)]
         return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
     def microbatches(self, place: str, *, never_empty: bool = False) -> Iterator[Any]:
@@ -158,7 +163,8 @@ class Batch:
             if run._rounds:
                 collective = LocalGroup().begin(label, len(own), gradients.sizes)
             else:
-                note = run._note(self._examples if self._compares_content else None)
+                compared = self._examples if self._compares_content else None
+                note = b"" if script.is_local else encode(run._note(compared), script.framework)
                 collective = script.group.begin(label, parts, gradients.sizes, note, stream)
             total = yield from self._compute(collective, known, parts, own, gradients)
             records = [
@@ -242,7 +248,7 @@ class Batch:
         gradients.start(microbatch, sums)
         self._run._microbatch, self._has_yielded = microbatch, True
         try:
-            with self._script.generators.seeded(microbatch.seed):
+            with self._script.generators.seeded(microbatch.seed, self._generators):
                 yield loaded
         finally:
             self._run._microbatch = None

@@ -80,7 +80,7 @@ class _Note(NamedTuple):
         changed: The names of the tensors that it has changed.
         examples: The examples on which it has trained.
         sums: The sums of the metrics of each loop over microbatches.
-        compared: Its generators' checksum, and a probe of the data; see `Run._compare`.
+        compared: What `Run._compare` needs.
     """
 
     step: int
@@ -195,7 +195,8 @@ class LocalRounds:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
         changed = [name for name in now if not np.array_equal(now[name], start[name])]
         hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
-        compared = script.generators.checksum(), self._probe
+        generators, _, shares = run._note(None)
+        compared = generators, self._probe, shares
         own = _Note(run.step, self._path, hashes, changed, self._examples, self._sums, compared)
         notes = self._meet(own)
         run._compare({name: note.compared for name, note in notes.items()})

@@ -33,7 +33,15 @@ from nodes.frameworks.loop.drift import is_due
 from nodes.frameworks.loop.rounds import LocalRounds, ModelTensors
 from nodes.frameworks.loop.script import END, Loop, script_of
 from nodes.frameworks.loop.sums import Gradients, Microbatch, add_metrics, means_of
-from nodes.frameworks.state import Framework, advance_counters, decode, encode, isolate_branch
+from nodes.frameworks.loop.variables import MicrobatchLoop, refuse_iterators
+from nodes.frameworks.state import (
+    Framework,
+    advance_counters,
+    decode,
+    encode,
+    is_generator,
+    isolate_branch,
+)
 from paramserver.base import Span
 from paramserver.errors import UserError
 
@@ -76,7 +84,7 @@ class IsMain:
     def __bool__(self) -> bool:
         script = self._run._script
         if script.is_main and self._run._microbatch is None:
-            isolate_branch(sys._getframe(1), script.generators)
+            isolate_branch(sys._getframe(1), script.generators, script.state.unshared)
         return script.is_main
 
     def __eq__(self, other: object) -> bool:
@@ -135,6 +143,8 @@ class Run(ABC):
             objects = [*objects, self._rounds.outer]
         self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
         self._epochs_left = 1
+        self._loops: dict[tuple[str, int], MicrobatchLoop] = {}
+        self._generators = [one for one in objects if is_generator(one)]
 
     @property
     def step(self) -> int:
@@ -195,6 +205,10 @@ class Run(ABC):
             self._summary = self._summary._replace(metrics={**self._summary.metrics, **values})
         else:
             self._script.group.report_metrics(values)
+
+    def output(self, value: Any) -> None:
+        """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions."""
+        self._current_microbatch("run.output()").output = value
 
     def evaluate(self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
         """Share a validation among the workers. All of them must call this method.
@@ -270,6 +284,7 @@ class Run(ABC):
                 self._resume_source(loop, data, accumulate, start)
             ) as loop.source:
                 if loop.index > start:
+                    refuse_iterators()
                     advance_counters(iterator(), loop.index - start)
                 while loop.index < start and loop.source.next() is not None:
                     loop.index += 1
@@ -433,13 +448,10 @@ class Run(ABC):
             raise UserError("iterate over a batch during its own step, not afterward or in advance")
         self._open_batch = batch
 
-    def _note(self, examples: StepExamples | None) -> bytes:
-        """Return what the workers compare in a step: their generators, and now and then their data."""
-        script = self._script
-        if script.is_local:
-            return b""
-        probe = examples.probe(self._seed("probe")) if examples is not None else None
-        return encode((script.generators.checksum(), probe and tuple(probe)), script.framework)
+    def _note(self, examples: StepExamples | None) -> tuple[int, Any, bool]:
+        """Return what `_compare` needs from this worker. It includes the ``examples``, if given."""
+        probe = examples and tuple(examples.probe(self._seed("probe")))
+        return self._script.generators.checksum(), probe, self._script.wants_to_share
 
     def _end_microbatches(self, batch: Batch, total: Total) -> None:
         script, metrics = self._script, dict(batch.metrics)
@@ -455,13 +467,15 @@ class Run(ABC):
             self._compare({k: decode(v, script.framework) for k, v in total.workers.items()})
 
     def _compare(self, notes: dict[str, Any]) -> None:
-        script, (main, (generators, probe)) = self._script, next(iter(notes.items()))
-        for name, (_, other) in notes.items():
+        script, (main, (generators, probe, shares)) = self._script, next(iter(notes.items()))
+        for name, (_, other, _) in notes.items():
             if probe and other and not Probe(*probe).matches(Probe(*other)):
                 raise UserError(
                     f"{name} and {main} have loaded different examples for step {self.step}: give "
                     "all workers the same files, and draw splits from the global random generators"
                 )
+        if shares and len(notes) > 1:
+            script.share_variables()
         if others := [name for name, note in notes.items() if note[0] != generators]:
             states = script.exchange("the comparison of the generators", script.generators.get())
             script.generators.set(next(iter(states.values())))
@@ -481,6 +495,10 @@ class Run(ABC):
     def _rehearse(self, batch: Batch, place: str) -> Iterator[Any]:
         """Yield the microbatches of any `Batch.probe` that `_gradients` needs first."""
         return iter(())
+
+    def _is_combined(self, value: Any) -> bool:
+        """Return True for an object whose changes in the microbatches `_gradients` deals with."""
+        return False
 
     def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         return open_source(data, self._script.framework, self._script.generators, predict)

@@ -19,6 +19,7 @@ over the data, a worker could not learn the state of a data loader's own generat
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -28,7 +29,7 @@ from typing import Any
 from nodes.frameworks.data import BatchSource
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Group, LocalGroup, Total
-from nodes.frameworks.loop.drift import Drift
+from nodes.frameworks.loop.drift import TIME_SHARE, Drift
 from nodes.frameworks.state import Framework, Generators, ScriptState, Snapshot, decode, encode
 from nodes.frameworks.worker import current_group
 from paramserver.errors import UserError
@@ -37,6 +38,8 @@ Position = tuple[int, ...]
 
 END = 1 << 62
 """The iteration in the position that follows a loop."""
+EXCHANGE_SECONDS = 0.002
+"""About the time that a collective without arrays takes."""
 MAX_ENDED_LOOPS = 16
 """The number of ended loops for which the state of the random generators at their end is kept."""
 
@@ -107,6 +110,7 @@ class Script:
         self._target: Position = ()
         self._drift, self._kind = Drift(self.state, framework, self.exchange), ""
         self.saved_source: Any = None
+        self._shares_at = 0.0
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
         self.before_save: Callable[[], None] = lambda: None
 
@@ -138,7 +142,7 @@ class Script:
             self._position, self._kind = (), description.kind
             self._group.at_exit(self._save)
             if (path := self._group.join(description)) is not None:
-                self._snapshot = Snapshot.open(path, self.framework)
+                self._snapshot = Snapshot(path, self.framework)
                 self._target, self.group = self._snapshot.loop["position"], LocalGroup()
                 self.progress = Counters(**self._snapshot.loop["progress"])
         position = self._next_position()
@@ -261,7 +265,25 @@ class Script:
     def compare(self, *, always: bool = False) -> None:
         """Check that the workers have the same state; see `Drift.check`."""
         if not isinstance(self.group, LocalGroup):
+            self.share_variables()
             self._drift.check(self.group, self._kind, self.progress.steps, always=always)
+
+    @property
+    def wants_to_share(self) -> bool:
+        """True if this worker has variables for `share_variables`, which may take `TIME_SHARE`."""
+        return bool(self.state.unshared) and time.monotonic() > self._shares_at
+
+    def share_variables(self) -> None:
+        """Give all workers the variables that the main worker has changed under ``if run.is_main``.
+
+        Its successor needs them. Without the best loss, it would overwrite the best model.
+        """
+        started, own = time.monotonic(), self.state.unshared and self.state.pack_unshared()
+        if own:
+            self._shares_at = started + (time.monotonic() - started + EXCHANGE_SECONDS) / TIME_SHARE
+        for data in self.exchange("the variables of the main worker", own or None).values():
+            if data and not own:
+                self.state.load_unshared(data)
 
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
         """Return every worker's ``value`` by the worker's name, with the main worker first."""

@@ -57,7 +57,7 @@ class Microbatch:
             During the last one's backward pass, finished arrays may already be added and sent.
         is_probe: True if only the loss is needed, because the run checks whether it is a mean.
         fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
-        output: A small tree that an adapter sets, and that every worker gets in `Batch.outputs`.
+        output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
         calls: The number of losses so far.
         weight: The number by which the summed loss was divided, or None before the first loss.
         means: The sum of the losses that are means over the microbatch.

@@ -1,93 +1,92 @@
-"""Finds the variables that a script sets in its loop over microbatches, and reads after that loop.
+"""Refuses the variables of a script's loops whose values would depend on the workers.
 
-Such a variable has only seen this worker's microbatches. For example, ``total += loss.item()`` in that
-loop adds up half of the losses if there are two workers, and nothing in a worker without a microbatch.
-No comparison of the workers can notice that, so this module reads the script's source.
+For example, ``total += loss.item()`` in the loop over microbatches adds up half of the losses if there
+are two workers, and nothing in a worker without a microbatch.
 """
 
 from __future__ import annotations
 
-import ast
 import linecache
-import logging
-from collections.abc import Iterator
-from functools import cache
+import sys
+from collections.abc import Callable, Collection
+from types import FrameType
+from typing import Any
 
+from nodes.frameworks.state import is_generator
+from nodes.frameworks.state.frames import values_of
+from nodes.frameworks.state.source import Flow, Variable, flow_of, loop_at
+from nodes.frameworks.state.trees import is_user_defined, is_user_file
 from paramserver.errors import UserError
 
-log = logging.getLogger(__name__)
-
-_SCOPES = (
-    ast.Module,
-    ast.FunctionDef,
-    ast.Lambda,
-    ast.ListComp,
-    ast.SetComp,
-    ast.DictComp,
-    ast.GeneratorExp,
-)
+PER_WORKER = "# per worker"
+"""This comment on the line of a loop or of an assignment says that its variables may differ."""
 
 
-@cache
-def check_loop(filename: str, line: int) -> None:
-    """Check the ``for`` statement at a line of a source file, if the file can be read.
+def _flow(frame: FrameType) -> Flow:
+    """Analyze the user's ``for`` statement that is starting in a frame."""
+    filename, line = frame.f_code.co_filename, frame.f_lineno
+    lines = loop_at(filename, line) if is_user_file(filename) else None
+    return flow_of(filename, line, lines) if lines else Flow([], {})
 
-    A variable that depends on the loss is refused. Any other accumulator only gets a warning, because
-    it may be meant for one worker, as a timer is.
+
+class MicrobatchLoop:
+    """The checked ``for`` statement of a loop over microbatches.
+
+    Args:
+        frame: The frame in which the loop is starting.
+        is_combined: Tells whether the run combines the microbatches' changes of an object.
 
     Raises:
-        UserError: The code after the loop reads a microbatch's loss, or a value computed from it.
+        UserError: A variable that the loop sets is read after it, or by the next microbatch.
     """
-    try:
-        tree = ast.parse("".join(linecache.getlines(filename)))
-    except (SyntaxError, ValueError):
-        return
-    for scope in (node for node in ast.walk(tree) if isinstance(node, _SCOPES)):
-        for loop in _nodes(scope):
-            if isinstance(loop, ast.For) and loop.lineno == line:
-                _check(scope, loop, filename)
 
-
-def _check(scope: ast.AST, loop: ast.For, filename: str) -> None:
-    losses, accumulators = set[str](), set[str]()
-    for node in _nodes(loop):
-        match node:
-            case ast.Call(ast.Attribute(attr="backward"), [loss, *_]) | (
-                ast.Call(ast.Attribute(attr="accumulate")) as loss  # also JAX's gradient
-            ):
-                losses |= _names(loss, ast.Load) & _names(loop, ast.Store) - _names(
-                    loop.target, ast.Store
+    def __init__(self, frame: FrameType, is_combined: Callable[[Any], bool]) -> None:
+        flow, filename = _flow(frame), frame.f_code.co_filename
+        for write, read in flow.writes.items():
+            marks = (linecache.getline(filename, line) for line in (frame.f_lineno, write.line))
+            if read is None or any(PER_WORKER in line for line in marks):
+                continue
+            owners = values_of(frame, write.variable)
+            if not any(is_combined(one) or "tqdm" in type(one).__name__ for one in owners):
+                raise UserError(
+                    f"{filename}:{read.line} reads `{write.name}`, which line {write.line} sets in "
+                    "the loop over the batch, so it has only seen this worker's microbatches: pass "
+                    "values to run.log() or run.output() there, and after that loop use batch.loss, "
+                    "batch.size, batch.metrics or batch.outputs (in JAX also run.key and run.grads)"
                 )
-    for node in _nodes(loop):
-        match node:
-            case ast.AugAssign(ast.Name(name), value=value) | ast.Call(
-                ast.Attribute(ast.Name(name), "append"), [value]
-            ):
-                (losses if losses & _names(value, ast.Load) else accumulators).add(name)
-    later = [
-        n for n in _nodes(scope) if isinstance(n, ast.Name) and n.lineno > (loop.end_lineno or 0)
-    ]
-    first_uses = {node.id: node for node in reversed(later)}
-    for name, use in first_uses.items():
-        if name in losses | accumulators and isinstance(use.ctx, ast.Load):
-            problem = (
-                f"{filename}:{use.lineno} reads `{name}`, which has only seen this worker's "
-                "microbatches: after the loop over the batch, use batch.loss, or batch.metrics for "
-                "what the loop has passed to run.log(), or run.grads in JAX"
-            )
-            if name in losses:
-                raise UserError(problem)
-            log.warning(problem)
+        self._reads = {one.variable: one for one in flow.reads}
+        self._drawing = [
+            one for one in self._reads if any(map(is_generator, values_of(frame, one)))
+        ]
+
+    def generators(self, frame: FrameType) -> list[Any]:
+        """Return the script's own random generators that the body names."""
+        return [
+            one for name in self._drawing for one in values_of(frame, name) if is_generator(one)
+        ]
+
+    def refuse_reads(self, variables: Collection[Variable]) -> None:
+        """Raise `UserError` if the body reads a variable that only the main worker has set."""
+        for variable in variables:
+            for name, read in self._reads.items():
+                if name[: len(variable)] == variable:
+                    raise UserError(
+                        f"line {read.line} computes a microbatch with `{read.name}`, which only the "
+                        "main worker has changed: change it in all workers, not under run.is_main"
+                    )
 
 
-def _nodes(parent: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes below ``parent`` in the order of the source, without those of inner scopes."""
-    for node in ast.iter_child_nodes(parent):
-        if not isinstance(node, _SCOPES):
-            yield node
-            yield from _nodes(node)
-
-
-def _names(parent: ast.AST, context: type) -> set[str]:
-    nodes = ast.walk(parent)
-    return {n.id for n in nodes if isinstance(n, ast.Name) and isinstance(n.ctx, context)}
+def refuse_iterators() -> None:
+    """Raise `UserError` if the loop over steps that is being resumed calls ``next`` on an iterator."""
+    frame = sys._getframe()
+    while frame.f_back and not is_user_file(frame.f_code.co_filename):
+        frame = frame.f_back
+    for write, read in _flow(frame).writes.items():
+        if write.kind == "next" and read is not None:
+            values = values_of(frame, write.variable)
+            if not (values and is_user_defined(type(values[-1]))):  # whose attributes are saved
+                raise UserError(
+                    f"this worker continues a loop, but the iterator `{write.name}` of line "
+                    f"{write.line} would start over: draw from it through the run, as in "
+                    f"run.steps({write.name}) or run.steps(zip(loader, {write.name}))"
+                )

@@ -21,13 +21,14 @@ import os
 import sys
 import types
 import warnings
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
 import xxhash
 
 from nodes.frameworks.state.framework import Framework
+from nodes.frameworks.state.source import Variable
 from nodes.frameworks.state.trees import Packer, Unpacker, is_user_defined, is_user_file
 from paramserver.errors import UserError
 
@@ -80,6 +81,64 @@ def write_back(frame: types.FrameType) -> None:
     """Make changes to the dict that ``frame.f_locals`` has returned take effect. This works once."""
     if sys.version_info < (3, 13):
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def _entries(owner: Any, name: str) -> tuple[Any, str]:
+    """Return the dict in which an object keeps a part of a `Variable`, and the part's key."""
+    if name.startswith("["):
+        return owner if isinstance(owner, dict) else getattr(owner, "__dict__", {}), name[1:-1]
+    attributes = getattr(owner, "__dict__", {})
+    tables = (attributes.get(one) for one in ("_buffers", "_modules"))  # of a PyTorch module
+    return next((t for t in tables if isinstance(t, dict) and name in t), attributes), name
+
+
+def _follow(namespace: Any, variable: Variable) -> Iterator[tuple[Any, str]]:
+    """Yield the dict and the key of each part of a variable, up to the first one without a value."""
+    yield (entries := namespace), (key := variable[0])
+    for name in variable[1:]:
+        if key not in entries:
+            return
+        entries, key = _entries(entries[key], name)
+        yield entries, key
+
+
+def values_of(frame: types.FrameType, variable: Variable) -> list[Any]:
+    """Return the values of ``a``, ``a.b`` and ``a.b.c`` in a frame, as far as they exist."""
+    namespace = frame.f_locals
+    places = _follow(namespace if variable[0] in namespace else frame.f_globals, variable)
+    values = [entries[key] for entries, key in places if key in entries]
+    _release({"": (namespace, frame)})
+    return values
+
+
+@contextlib.contextmanager
+def places_of(
+    variables: Sequence[tuple[str, Variable]],
+) -> Iterator[list[tuple[Any, str] | None]]:
+    """Provide the dict and the key through which each variable on the call stack is read and assigned.
+
+    A variable comes with the name of its function or module, or with "" for any that has it.
+    """
+    scopes, places = _scopes(), list[Any]()
+    for scope, variable in variables:
+        having = [
+            n for k, (n, _) in scopes.items() if k == scope or (not scope and variable[0] in n)
+        ]
+        parts = list(_follow(having[-1], variable)) if having else []
+        places.append(
+            parts[-1]
+            if len(parts) == len(variable) and type(parts[-1][0]) is not types.MappingProxyType
+            else None
+        )
+    yield places
+    _write_back_all(scopes)
+
+
+def _write_back_all(scopes: dict[str, tuple[Any, types.FrameType]]) -> None:
+    for namespace, frame in scopes.values():
+        if namespace is not frame.f_globals:
+            write_back(frame)
+    _release(scopes)
 
 
 def _members(value: Any) -> dict[str, Any] | None:
@@ -148,10 +207,7 @@ class FrameVariables:
                     # If the variable stays unbound, the script cannot use it unnoticed.
                     if final and name in namespace:
                         raise
-        for namespace, frame in scopes.values():
-            if namespace is not frame.f_globals:
-                write_back(frame)
-        _release(scopes)
+        _write_back_all(scopes)
 
     def _walk(
         self, registered: dict[Hashable, int], *, first: bool = False

@@ -147,6 +147,13 @@ _BIT_GENERATORS = ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64")
 NUMPY = Framework()
 
 
+def is_generator(value: object) -> bool:
+    """Return True for a random generator of Python, NumPy or PyTorch whose state can be saved."""
+    return type(value).__name__ in ("Generator", "Random", "RandomState") and any(
+        hasattr(value, name) for name in ("bit_generator", "get_state", "getstate")
+    )
+
+
 class Generators:
     """The global random generators of Python, NumPy and a framework."""
 
@@ -171,14 +178,22 @@ class Generators:
         self._framework.seed_generators(seed)
 
     @contextlib.contextmanager
-    def seeded(self, seed: int) -> Iterator[None]:
-        """Seed them for the body of a ``with`` statement, and restore their state afterward."""
-        before = self.get()
+    def seeded(self, seed: int, own: Sequence[Any] = ()) -> Iterator[None]:
+        """Seed them and the script's ``own`` generators for a block, and restore them afterward."""
+        before, states = self.get(), [self._framework.capture(one) for one in own]
         self.seed(seed)
+        for number, one in enumerate(own, 1):
+            if isinstance(one, np.random.Generator):
+                one.bit_generator.state = type(one.bit_generator)(seed + number).state
+            else:
+                (getattr(one, "manual_seed", None) or one.seed)((seed + number) % (1 << 32))
         try:
             yield
         finally:
             self.set(before)
+            for one, state in zip(own, states, strict=True):
+                assert state is not None
+                self._framework.restore(*state, one)
 
     def checksum(self) -> int:
         """Return a 63-bit hash of their state. It omits accelerators, which not every worker has."""

@@ -2,7 +2,8 @@
 
 `advance_counters` gives a worker that joins in the middle of an epoch the right index from
 ``enumerate``. `isolate_branch` keeps code that only the main worker runs from advancing the random
-generators that all workers share. Neither leaves anything installed afterward.
+generators that all workers share, and notes the variables that it changes. Neither leaves
+anything installed afterward.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ import functools
 import gc
 import inspect
 import itertools
-import linecache
 import sys
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from nodes.frameworks.state.frames import write_back
 from nodes.frameworks.state.framework import Generators
+from nodes.frameworks.state.source import Variable, flow_of, lines_of, parse
 from nodes.frameworks.state.trees import is_user_file
 from paramserver.errors import UserError
 
@@ -102,20 +103,30 @@ def _advance(wrapper: Any, inner: object, count: int) -> bool:
     return True
 
 
-def isolate_branch(frame: FrameType, generators: Generators) -> None:
+def isolate_branch(
+    frame: FrameType, generators: Generators, changed: dict[tuple[str, Variable], bool]
+) -> None:
     """Restore the generators when ``frame`` leaves the code that its current ``if`` guards.
 
     Call this while the frame tests a value that is true only in the main worker. It does nothing in
     any other kind of statement, in a branch that is already isolated, or under a debugger or a coverage
     tool. If the code there draws random numbers, the comparison of the generators reports it.
+
+    Args:
+        frame: The frame.
+        generators: The shared generators.
+        changed: Receives each variable that the code changes for later use, with its scope as
+            `frames.places_of` takes it. The value is True if the change is in place.
     """
     if sys.gettrace() is not None or not (
         lines := _guarded_lines(frame.f_code, frame.f_code.co_filename, frame.f_lasti)
     ):
         return
-    before = generators.get()
+    before, writes = generators.get(), _lasting_writes(frame, lines)
+    changed.update(writes.get(frame.f_lineno, ()))  # the branch may be on the line of its test
 
     def watch(frame: FrameType, event: str, _: object) -> Any:
+        changed.update(writes.get(frame.f_lineno, ()) if event == "line" else ())
         if event == "return" or (event == "line" and frame.f_lineno not in lines):
             frame.f_trace = None
             if sys.gettrace() is getattr:
@@ -128,6 +139,22 @@ def isolate_branch(frame: FrameType, generators: Generators) -> None:
     sys.settrace(getattr)
 
 
+def _lasting_writes(frame: FrameType, lines: range) -> dict[int, dict[tuple[str, Variable], bool]]:
+    """Return for each line the variables that it changes, and that may be read after ``lines``."""
+    code, found = frame.f_code, dict[int, Any]()
+    writes = flow_of(code.co_filename, frame.f_lineno, lines).writes
+    assigned = {one.variable[0] for one in writes if one.kind == "write" and not one.variable[1:]}
+    for (variable, line, kind), read in writes.items():
+        is_attribute = len(variable) > 1 and variable[0] not in assigned
+        is_local = variable[0] in code.co_varnames + code.co_cellvars
+        scope = f"{code.co_qualname}()" if is_local else frame.f_globals.get("__name__", "")
+        if read is not None or is_attribute:
+            is_anywhere = is_attribute or variable[0] in code.co_freevars
+            key = "" if is_anywhere else scope, variable
+            found.setdefault(line, {})[key] = kind != "write"
+    return found
+
+
 @functools.lru_cache(256)
 def _guarded_lines(code: CodeType, path: str, offset: int) -> range:
     """Return the lines that run only if the value that is tested at a bytecode offset is true."""
@@ -136,27 +163,20 @@ def _guarded_lines(code: CodeType, path: str, offset: int) -> range:
         for one in dis.get_instructions(code)
         if one.offset < offset and one.opname != "EXTENDED_ARG"
     ]
-    try:
-        tree = ast.parse("".join(linecache.getlines(path)))
-    except SyntaxError:  # the file has changed since the script started
-        return range(0)
+    tree = parse(path)
     end = (loads[-1].end_lineno, loads[-1].end_col_offset) if loads and loads[-1] else None
     for node in (node for node in ast.walk(tree) if isinstance(node, ast.If)):
         if _implies(node.test, True, end):
-            return range(node.lineno, _end(node.body[-1]))
+            return range(node.lineno, lines_of(node.body[-1]).stop)
         if _implies(node.test, False, end):
-            last = _end(node)
+            last = lines_of(node).stop
             if isinstance(node.body[-1], ast.Return):
                 return range(sys.maxsize)
             if isinstance(node.body[-1], ast.Continue):
                 loops = [one for one in ast.walk(tree) if isinstance(one, ast.For | ast.While)]
-                last = min(_end(one) for one in loops if one.lineno < node.lineno < _end(one))
+                last = min(span.stop for span in map(lines_of, loops) if node.lineno in span)
             return range(node.lineno, last)
     return range(0)
-
-
-def _end(node: ast.stmt) -> int:
-    return (node.end_lineno or node.lineno) + 1
 
 
 def _implies(test: ast.expr, result: bool, end: object) -> bool:

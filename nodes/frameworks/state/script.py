@@ -17,14 +17,17 @@ import msgpack
 import numpy as np
 import xxhash
 
-from nodes.frameworks.state.frames import FrameVariables
+from nodes.frameworks.state.frames import FrameVariables, places_of
 from nodes.frameworks.state.framework import NUMPY, Bytes, Framework, Generators, Layout
+from nodes.frameworks.state.source import Variable
 from nodes.frameworks.state.trees import Packer, Unpacker, decode, encode
 from paramserver.checkpoint import MappedTensors, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
 _METADATA = {"paramserver.script_state": "1"}
 """The format's version."""
+MAX_SHARED_BYTES = 32 << 20
+"""The most that the main worker passes on of the variables that it alone has changed."""
 _SAFETENSORS_TYPES = {
     **{
         f"{kind}{bits}": f"{kind[0].upper()}{bits}"
@@ -92,11 +95,6 @@ class Snapshot:
             raise BadCheckpoint(f"{path} is not a script's state of this version of paramserver")
         self.tree = msgpack.unpackb(self.file.scan("tree").data)
 
-    @classmethod
-    def open(cls, path: Path, framework: Framework) -> Snapshot:
-        """Open a file that `ScriptState.save` wrote."""
-        return cls(path, framework)
-
     @property
     def loop(self) -> Any:
         """The tree that the loop passed to `ScriptState.save`."""
@@ -111,10 +109,12 @@ class ScriptState:
 
     Attributes:
         variables: ``run.state``.
+        unshared: The variables that only the main worker has changed; see `isolate_branch`.
     """
 
     def __init__(self, framework: Framework) -> None:
         self.variables = Variables(framework)
+        self.unshared: dict[tuple[str, Variable], bool] = {}
         self._framework = framework
         self._objects: dict[int, tuple[str, Callable[[], Any]]] = {}
         self._registrations = 0
@@ -269,6 +269,46 @@ class ScriptState:
             value = unpacker.unpack(node, roots.get(label), label)
             if label.startswith("run.state."):
                 vars(self.variables)[label.removeprefix("run.state.")] = value
+
+    def pack_unshared(self) -> bytes:
+        """Return the `unshared` variables for `load_unshared`, except those that cannot be saved.
+
+        Raises:
+            UserError: They are too large.
+        """
+        framework, entries, size = self._framework, [], 0
+        packer = Packer(framework, lambda tensor, _: framework.to_bytes(tensor).data)
+        with places_of(list(self.unshared)) as places:
+            for (key, in_place), place in zip(self.unshared.items(), places, strict=True):
+                if place is not None and place[1] in place[0]:
+                    with contextlib.suppress(UserError):
+                        entries.append(
+                            msgpack.packb([key, in_place, packer.pack(place[0][place[1]], "")])
+                        )
+                        size += len(entries[-1])
+                if size > MAX_SHARED_BYTES:
+                    raise UserError(
+                        f"only the main worker has changed {key[1][-1]}, which is too large to pass "
+                        "on to its successors: change it in all workers, not under run.is_main"
+                    )
+        self.unshared.clear()
+        return bytes(msgpack.packb(entries))
+
+    def load_unshared(self, data: bytes) -> None:
+        """Adopt the main worker's `pack_unshared`."""
+        entries = [msgpack.unpackb(entry) for entry in msgpack.unpackb(data)]
+        templates = [value for _, value in self._living().values()]
+        unpacker = Unpacker(self._framework, templates=templates)
+        with places_of([key for key, _, _ in entries]) as places:
+            for (_, in_place, node), place in zip(entries, places, strict=True):
+                if place is not None:
+                    owner, name = place
+                    with contextlib.suppress(
+                        UserError
+                    ):  # such as an optimizer of the main worker's own
+                        owner[name] = unpacker.unpack(
+                            node, owner.get(name) if in_place else None, name
+                        )
 
     def _leaves(self) -> dict[str, Any]:
         framework, found = self._framework, {}

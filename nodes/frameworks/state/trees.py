@@ -181,6 +181,10 @@ def _attributes(record: Any) -> dict[str, Any]:
     return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
 
 
+def _inline(stored: bytes, *_: object) -> Bytes:
+    return np.frombuffer(bytearray(stored), np.uint8)
+
+
 class Unpacker:
     """Turns nodes into trees.
 
@@ -191,14 +195,15 @@ class Unpacker:
     Args:
         framework: Converts the tensors and objects.
         fetch: Receives what the packer's ``store`` returned, the existing tensor or None, and the name.
-            It returns the tensor's bytes, or None to keep the existing tensor.
+            It returns the tensor's bytes, or None to keep the existing tensor. By default, the
+            packer has stored the bytes themselves.
         templates: Objects that may be copied if an object of their class is missing.
     """
 
     def __init__(
         self,
         framework: Framework,
-        fetch: Callable[[Any, Any, str], Bytes | None],
+        fetch: Callable[[Any, Any, str], Bytes | None] = _inline,
         templates: Sequence[object] = (),
     ) -> None:
         self._framework, self._fetch, self._templates = framework, fetch, templates
@@ -375,5 +380,4 @@ def decode(data: bytes, framework: Framework, into: Any = None) -> Any:
 
     A new tensor is on the same kind of device as the original, or on the CPU if there is none.
     """
-    unpacker = Unpacker(framework, lambda stored, *_: np.frombuffer(bytearray(stored), np.uint8))
-    return unpacker.unpack(msgpack.unpackb(data), into, "the value")
+    return Unpacker(framework).unpack(msgpack.unpackb(data), into, "the value")

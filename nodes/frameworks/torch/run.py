@@ -14,6 +14,7 @@ from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
 from nodes.frameworks.loop import ModelTensors, Run
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import is_generator
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
@@ -107,6 +108,8 @@ class TorchRun(Run):
         description = self._tables.register(objects, description)
         seed = torch.initial_seed()
         super().__init__(TORCH, objects, description, seed=seed, max_microbatch_size=limit)
+        modules = self._modules.values()
+        self._generators += [one for m in modules for one in vars(m).values() if is_generator(one)]
         _runs.add(self)
 
     def _find_tensors(self) -> None:
@@ -204,6 +207,11 @@ class TorchRun(Run):
             stays_on_device=self._steps_alone,
         )
         return self._collecting
+
+    def _is_combined(self, value: Any) -> bool:
+        return any(
+            value is one for module in self._modules.values() for one in module.buffers(False)
+        )
 
     def _tensors(self) -> ModelTensors:
         groups = [group for one in self._optimizers for group in one.param_groups]

@@ -2,6 +2,7 @@
 
 # ruff: noqa: E402
 import dataclasses
+import itertools
 import os
 import runpy
 import signal
@@ -31,7 +32,7 @@ from tests.integration.frameworks.jax_mlp import Module, flatten
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(900)]
 
 PATIENCE = 300.0
-X = np.arange(1, 11, dtype=np.float32)
+X, COUNTER = np.arange(1, 11, dtype=np.float32), itertools.count()
 square = jax.jit(jax.value_and_grad(lambda w, x: ((w * x) ** 2).mean()))
 
 
@@ -92,7 +93,8 @@ def test_each_microbatch_has_random_numbers_of_its_own() -> None:
     for batch in run.steps([X, X]):
         for x in batch:
             rngs.count.value += 1
-            keys |= {jax.random.bits(key).item() for key in (run.key, rngs.key.value)}
+            drawn = {jax.random.bits(key).item() for key in (run.key, rngs.key.value)}
+            keys |= drawn  # per worker
             run.accumulate(*square(run.state.w, x), weight=len(x))
     assert len(keys) == 2 * (2 * 3 + 1)  # the rehearsal has keys too
     assert (rngs.key.value, rngs.count.value) == (jax.random.key(7), 0)
@@ -136,7 +138,10 @@ def body(function: Callable[[Any, Any, Any], object]) -> Callable[..., None]:
 
 
 WRONG = {
-    "key depends on the microbatches": splits_its_own_key,
+    "reads `key`": splits_its_own_key,
+    "the loss depends on the microbatches": body(
+        lambda run, _, x: run.accumulate(float(next(COUNTER)), x[0])
+    ),
     "reads `grads`": keeps_its_own_gradient,
     "run.state.w was changed": body(lambda run, _, x: setattr(run.state, "w", x[1])),
     "Module.w was changed": body(lambda _, model, x: model.w.set_raw_value(x[1])),
@@ -203,7 +208,7 @@ def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
 
     (donor, trained), (joiner, model) = build(5), build(0)
     donor.save(tmp_path / "state", None)
-    joiner.load(Snapshot.open(tmp_path / "state", JAX), final=True)
+    joiner.load(Snapshot(tmp_path / "state", JAX), final=True)
     assert joiner.checksums() == donor.checksums()
     assert joiner.variables.train.tx != donor.variables.train.tx
     assert model().inner.deterministic

@@ -135,7 +135,8 @@ def test_microbatches_have_their_own_random_numbers() -> None:
     before = torch.get_rng_state()
     for batch in run.steps([torch.ones(4, 6)] * 3):
         for x in batch:
-            drawn.append(torch.rand(()).item())
+            run.output(torch.rand(()).item())
             run.backward(model(x).mean())
+        drawn += batch.outputs
     assert len(set(drawn)) == 6
     assert torch.equal(torch.get_rng_state(), before)

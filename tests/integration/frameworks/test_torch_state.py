@@ -50,7 +50,7 @@ def transfer(donor: ScriptState, joiner: ScriptState, path: Path) -> None:
     """Copy the state without the test's variables, among which are both workers' objects."""
     with mock.patch("nodes.frameworks.state.frames._scopes", dict):
         donor.save(path / "state", None)
-        joiner.load(Snapshot.open(path / "state", TORCH), final=True)
+        joiner.load(Snapshot(path / "state", TORCH), final=True)
 
 
 def assert_continues(build: Callable[[], list[Any]], path: Path) -> None:
@@ -147,7 +147,7 @@ def test_a_copy_of_the_model_from_the_loop_reaches_a_joiner(tmp_path: Path) -> N
         model, best = nn.Linear(2, 2), None
         state = registered(model)
         if joins:
-            state.load(Snapshot.open(tmp_path / "state", TORCH), final=True)
+            state.load(Snapshot(tmp_path / "state", TORCH), final=True)
         else:
             best, view = copy.deepcopy(model), model.state_dict()
             model.weight.data += 1

@@ -53,9 +53,8 @@ class Cluster:
             mock.patch(
                 "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
             ),
-            mock.patch(
-                "nodes.frameworks.state.frames._scopes", dict
-            ),  # they would hold the cluster
+            # The saved variables would include the cluster.
+            mock.patch("nodes.frameworks.state.frames.FrameVariables._walk", return_value=()),
             ThreadPoolExecutor(len(SHARES)) as pool,
         ):
             return {name: pool.submit(work, name) for name in SHARES}
@@ -225,3 +224,24 @@ def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
 
     with pytest.raises(ParamserverError, match="diverged.* weights NaN"):
         Cluster(tmp_path).run(script)["a"].result()
+
+
+@pytest.mark.parametrize("settings", [SETTINGS, None])
+def test_all_workers_learn_what_the_main_worker_has_changed(settings: Any, tmp_path: Path) -> None:
+    def script(name: str) -> Any:
+        run, best, history = NumpyRun(Model(2)), 9, list[int]()
+        run.state.weights = None
+        for epoch in run.epochs(2):
+            for batch in run.steps(BATCHES[:1]):
+                for x in batch:
+                    run.backward(0.0, x[0])
+            message = name
+            if run.is_main and epoch == 0 < best:
+                best, run.state.weights = 5, np.ones(2)
+                history.append(best)
+        return best, history, run.state.weights.tolist(), message
+
+    alone = mock.patch("nodes.frameworks.loop.script.LocalGroup", type("Alone", (LocalGroup,), {}))
+    with mock.patch.object(Worker, "settings", settings), alone:
+        results = Cluster(tmp_path).run(script)
+    assert [one.result() for one in results.values()] == [(5, [5], [1, 1], n) for n in SHARES]

@@ -61,7 +61,7 @@ class Flag:
 
     def __bool__(self) -> bool:
         if self.value:
-            isolate_branch(sys._getframe(1), Generators(NUMPY))
+            isolate_branch(sys._getframe(1), Generators(NUMPY), {})
         return self.value
 
 

@@ -108,7 +108,7 @@ def test_objects_and_variables_are_loaded_in_place(tmp_path: Path) -> None:
     donor.variables.best, donor.variables["same"] = 0.5, models[0].weight
     donor.save(tmp_path / "state", {"position": (1, 2)})
     expected, weight = random.random(), models[1].weight
-    snapshot = Snapshot.open(tmp_path / "state", NUMPY)
+    snapshot = Snapshot(tmp_path / "state", NUMPY)
     joiner.load(snapshot, final=True)
     assert snapshot.loop == {"position": (1, 2)}
     assert joiner.variables.same is models[1].weight is weight
@@ -122,7 +122,7 @@ def test_objects_and_variables_are_loaded_in_place(tmp_path: Path) -> None:
 )
 def test_other_objects_are_refused(tmp_path: Path, other: object, named: str) -> None:
     registered(Model()).save(tmp_path / "state", None)
-    state, snapshot = registered(other), Snapshot.open(tmp_path / "state", NUMPY)
+    state, snapshot = registered(other), Snapshot(tmp_path / "state", NUMPY)
     state.load(snapshot, final=False)
     with pytest.raises(UserError, match=named):
         state.load(snapshot, final=True)
@@ -133,7 +133,7 @@ def test_a_model_file_is_no_state_file(tmp_path: Path) -> None:
     export_model(tmp_path / "state", tmp_path / "model")
     assert load_file(tmp_path / "model") == {}
     with pytest.raises(BadCheckpoint, match="not a script's state"):
-        Snapshot.open(tmp_path / "model", NUMPY)
+        Snapshot(tmp_path / "model", NUMPY)
 
 
 def test_the_objects_of_earlier_phases_are_not_kept_alive() -> None:
@@ -153,7 +153,7 @@ def script(path: Path, host: str, *, joins: bool) -> dict[str, Any]:
     state = registered(model)
     if joins:
         flag = True  # as if by code that opens the epoch
-        state.load(snapshot := Snapshot.open(path, NUMPY), final=False)
+        state.load(snapshot := Snapshot(path, NUMPY), final=False)
         assert (count, "last" in locals()) == (0, True)
         state.load(snapshot, final=True)
     else:
@@ -180,7 +180,7 @@ def test_an_object_that_only_the_loop_creates_is_refused(tmp_path: Path) -> None
         average = None
         state = registered(Meter())
         if joins:
-            state.load(Snapshot.open(tmp_path / "state", NUMPY), final=True)
+            state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
         average = Model()
         state.save(tmp_path / "state", None)
         return average
