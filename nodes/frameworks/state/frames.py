@@ -146,6 +146,9 @@ def _members(value: Any) -> dict[str, Any] | None:
     cls = type(value)
     if cls is dict:
         return value if len(value) <= _MAX_ENTRIES and set(map(type, value)) <= {str} else None
+    if str(cls.__module__).startswith("torch.utils.data"):
+        names = ("generator", "sampler", "batch_sampler")  # what a loader carries from pass to pass
+        return {name: vars(value)[name] for name in names if name in getattr(value, "__dict__", ())}
     plain = cls in (argparse.Namespace, types.SimpleNamespace) or is_user_defined(cls)
     whole = hasattr(cls, "state_dict") or issubclass(cls, type | dict | list)
     return getattr(value, "__dict__", None) if plain and not whole else None
@@ -269,7 +272,9 @@ class FrameVariables:
                 raise
             kind, _, detail, _ = node if isinstance(node, list) else ("scalar", 0, "", [])
             is_data = kind == "object" and detail[0] == "object" and hasattr(value, "__iter__")
-            if kind != "code" and not is_data:  # the loop itself positions the data
+            # A function that is new, such as a logger, may be meant to differ between the workers.
+            is_new = kind == "code" and bool(self._first) and key not in self._first
+            if not (is_new or is_data):  # the loop itself positions the data
                 return xxhash.xxh3_64_intdigest(msgpack.packb(node))
         return None
 

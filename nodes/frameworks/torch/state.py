@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Hashable, Mapping
 from typing import Any
 
@@ -10,10 +11,17 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from nodes.frameworks.state import Framework, Layout
+from nodes.frameworks.state import Framework, Layout, is_generator
+from nodes.frameworks.state.frames import MIN_BYTES
 from nodes.frameworks.state.framework import LOCAL, Bytes
+from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.row_sources import RunRows
+
+MAX_ENTRIES = 1000
+"""A module's list or dict with more entries is taken for set-up, such as a vocabulary."""
+_NUMBERS = (bool, int, float, type(None))
+_INTERNAL = frozenset(vars(torch.nn.Module()))
 
 
 @functools.cache
@@ -199,18 +207,36 @@ class _Torch(Framework):
             module.manual_seed(seed)
 
 
+def _is_data(value: Any, depth: int = 0) -> bool:
+    """Return True for a small tree of numbers, tensors and strings, but not for a host's own path."""
+    if type(value) in (list, tuple, dict):
+        parts = [*value, *value.values()] if type(value) is dict else value
+        return (
+            depth < 3 and len(value) <= MAX_ENTRIES and all(_is_data(p, depth + 1) for p in parts)
+        )
+    if TORCH.is_tensor(value):
+        return getattr(value, "grad_fn", None) is None and value.nbytes <= MIN_BYTES
+    if type(value) is str:
+        return not os.path.isabs(value)
+    return type(value) in _NUMBERS or isinstance(value, np.number) or is_generator(value)
+
+
+def _attributes(module: Any) -> dict[str, Any]:
+    """Return the plain attributes that a loop may change, such as a dropout rate or a pruning mask."""
+    is_own, found = is_user_defined(type(module)), dict[str, Any]()
+    for key, value in vars(module).items():
+        is_private = key in _INTERNAL or (key.startswith("_") and not is_own)
+        if type(value) in (bool, int, float) or (not is_private and _is_data(value)):
+            found[key] = value
+    return found | {"training": module.training, "(class)": type(module).__name__}
+
+
 def _capture_module(module: Any) -> dict[str, Any]:
     state = {_plain(name): one for name, one in module.state_dict(keep_vars=True).items()}
     buffers = {_plain(name): one for name, one in module.named_buffers()}
-    # These are plain attributes that a loop may change, such as `training` or a dropout rate.
-    numbers = [
-        {key: value for key, value in vars(one).items() if type(value) in (bool, int, float)}
-        | {"training": one.training}
-        for one in module.modules()
-    ]
     local = {
         "buffers": {name: one for name, one in buffers.items() if name not in state},
-        "numbers": numbers,
+        "attributes": [_attributes(one) for one in module.modules()],
         **_gradients({_plain(name): p for name, p in module.named_parameters()}),
     }
     return {**state, LOCAL: local}
@@ -236,9 +262,12 @@ def _restore_module(module: Any, tree: Any) -> None:
     own.clear()  # it keeps the modules' versions in an attribute
     own.update({names.get(name, name): value for name, value in state.items()})
     module.load_state_dict(own)
-    for one, numbers in zip(module.modules(), local["numbers"], strict=True):
-        for key, value in numbers.items():
-            if getattr(one, key, None) != value:
+    for (name, one), attributes in zip(module.named_modules(), local["attributes"], strict=True):
+        if (cls := attributes.pop("(class)")) != type(one).__name__:
+            raise TypeError(f"{name} is a {type(one).__name__} here, but a {cls} there")
+        for key, value in attributes.items():
+            own = getattr(one, key, None)
+            if own is not value and not (type(own) is type(value) in _NUMBERS and own == value):
                 setattr(one, key, value)
     _restore_gradients(parameters, local)
 

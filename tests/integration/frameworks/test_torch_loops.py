@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 import paramserver.torch
 from tests.harness.scripts import SavingGroup, new_script
@@ -60,3 +61,23 @@ def test_a_step_of_several_batches_splits_each_of_them(workers: int, tmp_path: P
     expected = [(0, [[8, 9], [10, 11], [12, 13], [14, 15]]), (1, second), (2, [[24]])]
     assert steps(group) == expected
     assert steps(SavingGroup(start=group.saved[1])) == expected[1:]
+
+
+def test_a_finished_run_goes_on_with_its_loaders_generator(tmp_path: Path) -> None:
+    def script(epochs: int) -> list[int]:
+        data = DataLoader(range(8), 8, shuffle=True, generator=torch.Generator().manual_seed(0))
+        run, order = paramserver.torch.prepare(torch.nn.Linear(1, 1)), []
+        for _ in run.epochs(epochs):
+            for batch in run.steps(data):
+                for rows in batch:
+                    run.output(rows.tolist())
+                order += batch.outputs[0]
+        run._script._save(tmp_path / str(epochs))
+        return order
+
+    def execute(epochs: int, start: Path | None = None) -> list[int]:
+        with new_script(SavingGroup(start=start)), ThreadPoolExecutor(1) as pool:
+            return pool.submit(script, epochs).result()
+
+    execute(1)
+    assert execute(2, tmp_path / "1") == execute(3)[:16]
