@@ -36,12 +36,15 @@ MAX_TRIES = 4
 """How often a step is computed if its gradient is not finite, although each worker's own is."""
 SUM_TOLERANCE = 0.1
 """A loss counts as a sum if it is within this fraction of the sum of its halves' losses."""
+MEAN_TOLERANCE = 0.03
+"""A loss is no mean if it differs by this fraction from the mean of its halves' losses."""
 
 
 class _Record(NamedTuple):
     """What all workers learn about a `Microbatch`. Its ``tree`` is from `Gradients.stop`."""
 
     weight: float
+    targets: float
     means: float
     sums: float
     metrics: dict[str, float]
@@ -71,6 +74,7 @@ class Batch:
         self.outputs: list[Any] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
+        self._is_strict = False
         self._step, self._generators = run.step, run._generators
         self._metrics: dict[str, float] | None = None
 
@@ -96,6 +100,7 @@ class Batch:
         if (key := (frame.f_code.co_filename, frame.f_lineno)) not in run._loops:
             run._loops[key] = MicrobatchLoop(frame, run._is_combined)
         run._loops[key].refuse_reads([variable for _, variable in self._script.state.unshared])
+        self._is_strict = run._description.microbatches is None
         self._generators = [*run._generators, *run._loops[key].generators(frame)]
         return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
@@ -132,10 +137,9 @@ class Batch:
         finally:
             gradients.close()
         self.outputs = [record.output for record in records]
-        self._metrics = weighted_means(({**r.metrics, "loss": r.means}, r.weight) for r in counted)
-        self._metrics["loss"] = self._metrics.get("loss", 0.0) + whole * sum(
-            r.sums for r in records
-        )
+        loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
+        self._metrics = weighted_means((r.metrics, r.targets) for r in counted)
+        self._metrics["loss"] = loss + whole * sum(r.sums for r in records)
         if weight:  # a power of two, so that scaling by it is exact
             known["unit"] = 2.0 ** max(round(math.log2(weight / examples)), 0)
         if known["calls"] >= 0:
@@ -227,7 +231,7 @@ class Batch:
                 notes.append(encode(records, framework))
             if not (done.is_known or known["probed"] or (self._script.is_local and parts == 1)):
                 known["probed"] = True
-                yield from self._refuse_sum(done.examples, gradients)
+                yield from self._check_loss(done.examples, gradients)
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
         return work
 
@@ -235,7 +239,8 @@ class Batch:
         seed = self._run._seed(part.seed, self._run._passes)
         examples, number = part.stop - part.start, bisect([*accumulate(self.sizes)], part.start)
         size = self.sizes[min(number, len(self.sizes) - 1)]
-        return Microbatch(examples, seed, unit, calls, fraction=examples / max(size, 1))
+        fraction = examples / max(size, 1)
+        return Microbatch(examples, seed, unit, calls, is_strict=self._is_strict, fraction=fraction)
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
@@ -261,26 +266,40 @@ class Batch:
         yield from self._yield(self.load(part), probe, unused, gradients)
         return probe
 
-    def _refuse_sum(self, examples: int, gradients: Gradients) -> Generator[Any, None, None]:
-        """Raise `UserError` if the loss of some examples is the sum of the losses of their halves.
+    def _check_loss(self, examples: int, gradients: Gradients) -> Generator[Any, None, None]:
+        """Raise `UserError` if the loss of some examples is not the mean of their halves' losses.
 
-        Such a loss would be averaged over the microbatches, and so be too small by their number. Random
-        numbers could make a mean look like a sum once, so a second seed must confirm the result.
+        A sum would be averaged over the microbatches, and so be too small by their number. Random
+        numbers could make a mean look like a sum once, so a second seed must confirm the result. Any
+        other difference counts only if neither random numbers nor batch statistics can explain it.
         """
         least = 2 * self._run._min_examples
         if (examples := max(examples, least)) > self.sizes[0]:
             return
+        is_exact, is_sum, losses = (
+            self._is_strict and self._run._min_examples == 1,
+            True,
+            set[float](),
+        )
         for seed in range(2):
-            losses = []
+            probes = []
             for span in (whole := Span(0, examples), *whole.split(2)):
                 probe = yield from self.probe(Part(span.start, span.stop, seed), gradients)
-                losses.append(float(probe.means))
-            loss, *halves = losses
-            if not abs(loss - sum(halves)) < SUM_TOLERANCE * abs(loss) < min(map(abs, halves)):
+                probes.append(({"loss": float(probe.means)}, probe.weight or 0))
+            loss, *halves = (means["loss"] for means, _ in probes)
+            error = abs(loss - weighted_means(probes[1:]).get("loss", loss))
+            losses.add(loss)
+            is_sum &= abs(loss - sum(halves)) < SUM_TOLERANCE * abs(loss) < min(map(abs, halves))
+            is_exact &= len(losses) == 1 and error > MEAN_TOLERANCE * max(map(abs, [loss, *halves]))
+            if not (is_sum or is_exact):
                 return
+        found = f"({loss:.4g}, and {halves[0]:.4g} and {halves[1]:.4g} for their halves)"
         raise UserError(
-            f"the loss is a sum over the examples ({loss:.4g}, and {halves[0]:.4g} and {halves[1]:.4g} "
-            'for their halves), but it was passed as a mean: pass reduction="sum" with it'
+            f"the loss is a sum over the examples {found}, but it was passed as a mean: pass "
+            'reduction="sum" with it'
+            if is_sum
+            else f"the loss is not a mean over the examples {found}, so it depends on how the batch is "
+            "split: pass its divisor as weight=, or microbatches=N to accumulate over N fixed parts"
         )
 
 
@@ -290,7 +309,16 @@ def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     losses = float(done.means), float(done.sums)
-    return weight, *losses, metrics, done.calls, is_invalid, tree, done.output
+    return (
+        weight,
+        done.targets or weight,
+        *losses,
+        metrics,
+        done.calls,
+        is_invalid,
+        tree,
+        done.output,
+    )
 
 
 def _next(collective: Collective) -> Span | Total:

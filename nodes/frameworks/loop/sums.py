@@ -56,10 +56,12 @@ class Microbatch:
         expected_calls: The number of losses that the body has had in earlier steps, or 0 if unknown.
             During the last one's backward pass, finished arrays may already be added and sent.
         is_probe: True if only the loss is needed, because the run checks whether it is a mean.
+        is_strict: True if a loss that depends on how the batch is split must be refused.
         fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
         output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
         calls: The number of losses so far.
         weight: The number by which the summed loss was divided, or None before the first loss.
+        targets: The weight of the logged means, if it is not that of the loss.
         means: The sum of the losses that are means over the microbatch.
         sums: The sum of the losses that are sums over the microbatch.
         metrics: The logged means.
@@ -72,10 +74,12 @@ class Microbatch:
     unit: float = 1.0
     expected_calls: int = 0
     is_probe: bool = False
+    is_strict: bool = False
     fraction: float = 1.0
     output: Any = None
     calls: int = 0
     weight: float | None = None
+    targets: float | None = None
     means: Any = 0.0
     sums: Any = 0.0
     metrics: dict[str, Any] = field(default_factory=dict)

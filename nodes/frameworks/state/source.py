@@ -74,7 +74,7 @@ def flow_of(filename: str, line: int, lines: range) -> Flow:
     """Analyze ``lines`` of the function or module to which ``line`` belongs."""
     tree = parse(filename)
     functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
-    scope = [tree, *(one for one in functions if line in lines_of(one))][-1]
+    scope: Any = [tree, *(one for one in functions if line in lines_of(one))][-1]
     names = [one.name for one in functions]
     unique = {one.name: one for one in functions if names.count(one.name) == 1}
     found = list(_accesses(scope.body, unique))

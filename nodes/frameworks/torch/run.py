@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -12,12 +13,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
-from nodes.frameworks.loop import ModelTensors, Run
+from nodes.frameworks.group import Total
+from nodes.frameworks.loop import Batch, ModelTensors, Run
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import is_generator
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
+from nodes.frameworks.torch.losses import analyze, terms_of
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH
 from paramserver.config import MAX_MICROBATCHES
@@ -25,10 +28,6 @@ from paramserver.errors import ParamserverError, UserError
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
-_SCALAR_STEPS = ("MulBackward", "DivBackward", "NegBackward", "ToCopyBackward", "CloneBackward")
-_REDUCTIONS = ("MeanBackward0", "SumBackward0")
-_MEAN = 1
-"""The value of PyTorch's enumeration ``Reduction`` for "mean"."""
 
 
 def prepare(
@@ -80,7 +79,7 @@ class TorchRun(Run):
     def __init__(
         self, objects: Sequence[Any], microbatches: int | None, limit: int | None, row_slices: int
     ) -> None:
-        self._objects = objects
+        self._objects, self._hooks = objects, contextlib.ExitStack()
         self._optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
         self._scalers = [one for one in objects if isinstance(one, torch.amp.GradScaler)]
         self._find_tensors()
@@ -170,8 +169,8 @@ class TorchRun(Run):
             loss: The microbatch's loss, as a scalar tensor.
             weight: The number by which the summed loss was divided to get the mean, such as the number
                 of tokens that are not padding. The step's gradient is the mean of the microbatches'
-                gradients with these weights. For the result of ``cross_entropy`` or ``nll_loss``, the
-                default is that function's own divisor, and otherwise the number of examples.
+                gradients with these weights. By default, the run reads that number from the loss if
+                it can, as for ``cross_entropy``, and otherwise uses the number of examples.
             reduction: "mean", or "sum" if the loss is a sum over the examples.
             **options: Arguments of ``torch.Tensor.backward``, such as ``retain_graph``.
 
@@ -181,18 +180,32 @@ class TorchRun(Run):
         microbatch = self._current_microbatch("run.backward()")
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise UserError("run.backward() needs the loss as a tensor with one element")
-        node = _reduction_of(loss.grad_fn)
-        is_mean = getattr(node, "_saved_reduction", None) == _MEAN
-        if is_mean and weight is None and reduction == "mean":
-            weight = getattr(node, "_saved_total_weight", None)
-        is_mean |= type(node).__name__.startswith("MeanBackward")
-        microbatch.is_known &= is_mean or weight is not None or reduction == "sum"
+        if weight is None and reduction == "mean":
+            weight, microbatch.targets, is_mean, is_mixed = analyze(loss)
+            microbatch.is_known &= is_mean
+            if is_mixed and microbatch.is_strict and microbatch.fraction < 1:
+                raise UserError(
+                    "the loss adds means over different numbers of targets, so it depends on how the "
+                    "batch is split: give each its own loop over the batch, or pass microbatches=N to "
+                    "prepare() to accumulate over N fixed parts"
+                )
         value = loss.detach().reshape(()).float()
         if scaler := next((one for one in self._scalers if one.is_enabled()), None):
             value = value / scaler._get_scale_async()
         factor = microbatch.record_loss(value, weight, reduction)
         if factor and not microbatch.is_probe:
             self._collecting.backward(loss * factor, options)
+
+    def _begin_microbatches(self, batch: Batch) -> None:
+        super()._begin_microbatches(batch)
+        for name, module in self._modules.items() if not self.step else ():
+            if isinstance(module, torch.nn.RNNBase | torch.nn.MultiheadAttention):
+                hook = partial(_refuse_split_sequences, name, self)
+                self._hooks.enter_context(module.register_forward_pre_hook(hook))
+
+    def _end_microbatches(self, batch: Batch, total: Total) -> None:
+        self._hooks.close()
+        super()._end_microbatches(batch, total)
 
     def _gradients(self) -> TorchGradients:
         if self._optimized != self._count_optimized():
@@ -299,29 +312,26 @@ register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
 
 def divisor_of(loss: torch.Tensor, examples: int) -> float | None:
     """Return the number or total weight of the terms of a loss, if its graph shows it to be a mean."""
-    node = _reduction_of(loss.grad_fn)
-    if getattr(node, "_saved_reduction", None) == _MEAN:
-        return float(getattr(node, "_saved_total_weight", examples))
-    return node._saved_self_sym_numel if type(node).__name__ == "MeanBackward0" else None
+    (node, _), *others = terms_of(loss.grad_fn)
+    if not (divisor := analyze(loss)).is_mean:
+        return None
+    if divisor.weight is not None or others:
+        return divisor.weight
+    return float(getattr(node, "_saved_self_sym_numel", examples))
 
 
-def _reduction_of(node: Any) -> Any:
-    """Return the autograd node that has reduced a loss to a scalar, ignoring constant factors."""
-    name = type(node).__name__
-    inputs = [one for one, _ in getattr(node, "next_functions", ()) if one is not None]
-    is_of_scalar = name in _REDUCTIONS and not node._saved_self_sym_sizes
-    if len(inputs) == 1 and (is_of_scalar or name.startswith(_SCALAR_STEPS)):
-        return _reduction_of(inputs[0])
-    if len(inputs) == 2 and name == "AddBackward0":
-        # Label smoothing adds a masked sum to the plain loss, and divides both by the same number.
-        plain, smoothing = map(_reduction_of, inputs)
-        if (
-            type(plain).__name__.startswith("NllLoss")
-            and type(smoothing).__name__ == "SumBackward0"
-        ):
-            is_masked = type(smoothing.next_functions[0][0]).__name__ == "MaskedFillBackward0"
-            return plain if is_masked else node
-    return node
+def _refuse_split_sequences(name: str, run: TorchRun, module: Any, inputs: Sequence[Any]) -> None:
+    """Raise `UserError` if the "examples" of a microbatch reach a sequence model as its time steps."""
+    if torch.compiler.is_compiling() or not (microbatch := run._microbatch):
+        return
+    if inputs and isinstance(inputs[0], torch.Tensor) and inputs[0].dim() == 3:
+        steps, examples = inputs[0].shape[:2][:: -1 if module.batch_first else 1]
+        if microbatch.fraction < 1 and steps == microbatch.examples and examples % steps:
+            raise UserError(
+                f"{name} gets {examples} sequences of {steps} steps, so the microbatches have cut the "
+                "sequences: give the run batches with the examples in their first dimension, and "
+                "transpose them in the loop over the batch"
+            )
 
 
 def _device_name(device: Any) -> str:

@@ -107,6 +107,7 @@ class PlainBatch:
 
     def __iter__(self) -> Iterator[Any]:
         run, batch, self.metrics = self._run, self._batch, dict[str, float]()
+        self.outputs = run.outputs = list[Any]()
         parts = min(run.parts, max(self.size // 2, 1))
         for index in range(parts):
             rows = slice(self.size * index // parts, self.size * (index + 1) // parts)
@@ -123,6 +124,7 @@ class PlainRun:
     """
 
     is_main = True
+    outputs: list[Any]
 
     def __init__(self, *objects: Any, microbatches: int = 1, **_: Any) -> None:
         self._models = [one for one in objects if isinstance(one, nn.Module)]
@@ -137,7 +139,7 @@ class PlainRun:
     def steps(self, data: Any) -> Iterator[Any]:
         for batch in range(data) if isinstance(data, int) else data:
             try:
-                yield batch if isinstance(data, int) else self.split(batch)
+                yield batch if isinstance(data, int | range) else self.split(batch)
             finally:
                 self.step += 1
 
@@ -149,6 +151,9 @@ class PlainRun:
     ) -> None:
         (loss * self.share).backward(**options)
         self.log(loss=loss.detach())
+
+    def output(self, value: Any) -> None:
+        self.outputs.append(value)
 
     def log(self, **metrics: Any) -> None:
         for name, value in metrics.items():

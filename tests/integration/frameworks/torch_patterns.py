@@ -426,6 +426,53 @@ def mean_of_a_scalar_loss(prepare: Any) -> Any:
     return train(prepare, mlp(), data, loss=lambda model, batch: classify(model, batch).mean())
 
 
+def errors(model: Any, batch: Any) -> torch.Tensor:
+    return cross_entropy(model(batch[0]), batch[1], reduction="none")
+
+
+@pattern
+def means_over_some_targets(prepare: Any) -> Any:
+    def penalized(model: Any, batch: Any) -> torch.Tensor:
+        penalty = sum(parameter.square().sum() for parameter in model.parameters())
+        return cross_entropy(model(batch[0]), batch[1], ignore_index=0) + 0.01 * penalty
+
+    losses = (
+        penalized,
+        lambda model, xy: errors(model, xy)[xy[1] > 1].square().mean(),
+        lambda model, xy: mse_loss(model(xy[0])[xy[1] > 1], xy[0][xy[1] > 1, :4]),
+        lambda model, xy: (errors(model, xy) * xy[1]).sum() / xy[1].sum() / 2,
+    )
+    return [train(prepare, mlp(), loader(), epochs=1, loss=loss) for loss in losses]
+
+
+@pattern
+def accuracy_beside_class_weights(prepare: Any) -> Any:
+    run, accuracies = prepare(model := mlp()), []
+    for batch in run.steps(loader()):
+        for x, y in batch:
+            run.backward(cross_entropy(logits := model(x), y, torch.tensor([0.1, 1, 3, 9])))
+            run.log(accuracy=(logits.argmax(1) == y).float().mean())
+        accuracies.append(batch.metrics["accuracy"])
+    return accuracies
+
+
+@pattern
+def truncated_backpropagation_through_time(prepare: Any) -> Any:
+    model, series, hidden = nn.GRU(1, 3), torch.randn(21, 9, 1), torch.zeros(1, 9, 3)
+    optimizer = SGD(model.parameters(), 0.5)
+    run = prepare(model, optimizer)
+    for start in run.steps(range(0, 20, 5)):
+        optimizer.zero_grad()
+        batch = run.split([one.transpose(0, 1) for one in (series[start : start + 6], hidden)])
+        for x, h in batch:
+            outputs, h = model(x.transpose(0, 1)[:-1], h.transpose(0, 1).contiguous())
+            run.backward(mse_loss(outputs[..., :1], x.transpose(0, 1)[1:]))
+            run.output(h.detach())
+        hidden = torch.cat(batch.outputs, 1)
+        optimizer.step()
+    return model.state_dict()
+
+
 @pattern
 def declared_sum(prepare: Any) -> Any:
     model, data = mlp(), loader()
@@ -496,6 +543,28 @@ def own_counter_with_a_threshold(prepare: Any) -> Any:
             run.backward(-(model["w"] * x).mean() * (1.0 if step >= 9 else 0.0))
         optimizer.step()
     return model.state_dict()
+
+
+@pattern
+def attributes_and_functions_that_an_early_epoch_changes(prepare: Any) -> Any:
+    model, data, loss = mlp(), loader(), classify
+    optimizer, model.mask, model.task = SGD(model.parameters(), 0.1), None, "warm-up"
+    run = prepare(model, optimizer)
+    for epoch in run.epochs(3):
+        for batch in run.steps(data):
+            optimizer.zero_grad()
+            for microbatch in batch:
+                run.backward(loss(model, microbatch) * len(model.task))
+            optimizer.step()
+            if model.mask is not None:
+                model[0].weight.data *= model.mask
+        if epoch == 0:
+            model.mask, model.task, loss = model[0].weight > 0, "pruned", squared
+    return model.state_dict()
+
+
+def squared(model: Any, batch: Any) -> torch.Tensor:
+    return errors(model, batch).square().mean()
 
 
 @pattern
