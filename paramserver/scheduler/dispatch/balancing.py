@@ -22,10 +22,11 @@ TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
 """Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
 this many seconds.
 """
-TRANSFER_NOISE = 4
-"""Transfer times within this factor of the shortest count as equal to it.
+TRANSFER_NOISE = 8
+"""Transfer times within this factor of the median count as equal to it.
 
-A push also waits for other hosts, so the times of workers on equal links differ by that much.
+A push is timed without its wait for other workers, during which some of its slices travel. So among
+equal links, that of the worker that waits longest can seem five times as fast, for many steps.
 """
 CLEARLY_SLOWER = 1.5
 """The factor from which a delay is unlikely to be noise, so that less evidence is needed for it."""
@@ -67,8 +68,9 @@ def measured_speeds(workers: Sequence[Worker]) -> list[Speed]:
 def plan_calibrated(worker: Worker, others: Sequence[Worker], examples: float) -> None:
     """Set the planned speed of a worker that has no microbatches, after its calibration.
 
-    A worker that is as fast as the others counts as their equal again. A new worker does so too unless
-    it is clearly slower. Every other change is left to the reviews.
+    A worker that is as fast as the others counts as their equal again. So does a new worker, or one
+    that has become clearly faster, unless it is clearly slower than they are. Every other change is
+    left to the reviews.
 
     Args:
         worker: The worker that was calibrated.
@@ -78,9 +80,11 @@ def plan_calibrated(worker: Worker, others: Sequence[Worker], examples: float) -
     assert worker.speed is not None
     typical = median_low(measured_speeds(others))
     own, usual = finish_times([worker.speed, typical], [1, 1], examples)
-    if not typical.example or _is_close(own, usual):
+    planned = worker.planned_speed
+    is_new = planned is None or planned.example > CLEARLY_SLOWER * worker.speed.example
+    if not typical.example or _is_close(own, usual * (CLEARLY_SLOWER if is_new else 1)):
         worker.planned_speed = None
-    elif worker.planned_speed is None and own > CLEARLY_SLOWER * usual:
+    elif is_new:
         worker.planned_speed = worker.speed
         for other in others:
             other.planned_speed = other.planned_speed or typical
@@ -152,11 +156,9 @@ def _is_close(seconds: float, best: float) -> bool:
 
 
 def _without_noise(speeds: Sequence[Speed]) -> list[Speed]:
-    shortest = min([speed.transfer for speed in speeds])
-    return [
-        s._replace(transfer=shortest) if shortest < s.transfer <= TRANSFER_NOISE * shortest else s
-        for s in speeds
-    ]
+    usual = median_low([speed.transfer for speed in speeds])
+    low, high = usual / TRANSFER_NOISE, usual * TRANSFER_NOISE
+    return [s._replace(transfer=usual) if low < s.transfer < high else s for s in speeds]
 
 
 def finish_times(speeds: Sequence[Speed], counts: Sequence[int], examples: float) -> list[float]:

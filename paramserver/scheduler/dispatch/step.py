@@ -248,8 +248,11 @@ class BspSteps:
         """Give microbatches to a worker whose speed has just been measured, if it would help."""
         candidates = self._candidates(workers)
         others = [other for other in candidates if other is not worker]
-        if not self.has_work(worker.id) and 0 < len(others) < len(candidates):
-            plan_calibrated(worker, others, stride / len(candidates))
+        if self.has_work(worker.id) or len(others) in (0, len(candidates)):
+            return
+        plan_calibrated(worker, others, stride / len(candidates))
+        shares = planned_shares(candidates, self.microbatches, stride / self.microbatches)
+        if shares[candidates.index(worker)]:  # reports lag, so a needless change could waste work
             self.redistribute(workers)
 
     def redistribute(self, workers: Workers) -> None:

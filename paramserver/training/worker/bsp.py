@@ -68,8 +68,10 @@ T = TypeVar("T")
 
 MAX_INLINE_ADD = 1 << 19
 """Largest table, in elements, whose gradients are added on the event loop (about 0.2 ms)."""
-MAX_CALIBRATION_SECONDS = 1.5
-"""A calibration repeats its microbatch only if it is expected to end within this time."""
+MAX_CALIBRATION_SECONDS, MAX_RECALIBRATION_SECONDS = 1.5, 0.75
+"""A calibration repeats its microbatch only if it is expected to end within this time. The second limit
+applies once the worker has trained, because it then needs less time to warm up.
+"""
 
 
 class _Interrupted(Exception):
@@ -169,13 +171,14 @@ class BspTrainer(Trainer):
         out, started = self._acquire(), self._now()
         # A step that overlaps hides its push, so it waits for only one of its two transfers.
         arrays = 2 if self.table.crosses_hosts and self.thread.overlaps else 1
+        limit = MAX_CALIBRATION_SECONDS if self._sums_step < 0 else MAX_RECALIBRATION_SECONDS
         for done in range(1, MAX_SAMPLES + 1):
             pulling = self._now()
             await self.prefetcher.pull_latest(exact=False)
             self._meter.record_transfer((self._now() - pulling) / arrays, self._now())
             await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
             next_end = (self._now() - started) * (done + 1) / done
-            if self._meter.is_warm or next_end > MAX_CALIBRATION_SECONDS:
+            if self._meter.is_warm or next_end > limit:
                 break
         self._free_buffers.append(out)
         self.error = None

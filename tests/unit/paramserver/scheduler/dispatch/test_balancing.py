@@ -42,6 +42,7 @@ def test_shares_are_nearly_the_best_possible(speeds: list[Speed], microbatches: 
         ([Speed(10.0), Speed(1.0)], 8, [0, 8]),  # it would only delay the step
         ([Speed(1.0, 20.0), Speed(1.0)], 8, [0, 8]),  # so would its link
         ([Speed(0.1, 0.3), Speed(0.1, 0.1)], 2, [1, 1]),  # noise in the transfer times
+        ([Speed(0.03, 0.025), Speed(0.08, 0.13), Speed(0.07, 0.12)], 3, [1, 1, 1]),  # as measured
         ([Speed(1.0), Speed(1.03)], 128, [64, 64]),  # noise
         ([Speed(1.01), Speed(1.0), Speed(1.0)], 2, [1, 1, 0]),
         ([Speed(1e-5), Speed(5e-5)], 8, [4, 4]),  # too short to measure

@@ -133,12 +133,17 @@ def test_one_slow_step_counts_once_however_long_it_takes() -> None:
     assert [worker.planned_speed for worker in run.workers.active.values()] == [None, None]
 
 
-def test_idle_worker_returns_as_soon_as_a_calibration_finds_it_equal() -> None:
+@pytest.mark.parametrize(
+    ("before", "after", "returns"),
+    [(2.5, 1.9, False), (2.5, 1.02, True), (5, 1.4, True), (5, 3, False)],
+)
+def test_idle_worker_returns_at_once_if_a_calibration_finds_it_about_equal(
+    before: float, after: float, returns: bool
+) -> None:
     run = started(2)
-    train(run, 1, 5, step=1, seconds=8)
-    for alone, expected in [(1.9, [2, 0]), (1.02, [1, 1])]:
-        apply_event(run, report(PeerId("w1", 1), speed=Speed(alone / BATCH)), run.time)
-        assert shares(run) == expected
+    train(run, 1, before, step=1, seconds=8)
+    apply_event(run, report(PeerId("w1", 1), speed=Speed(after / BATCH)), run.time)
+    assert shares(run) == ([1, 1] if returns else [2, 0])
 
 
 @pytest.mark.parametrize("differ_in", ["host", "kind"])
