@@ -34,6 +34,8 @@ T = TypeVar("T")
 
 CHECK_INTERVAL = 0.2
 """The seconds after which a waiting script checks whether its worker must exit."""
+WAKE_SIZE = 1 << 16
+"""Arrays wake the event loop once they have this many elements together. Fewer rarely fill a chunk."""
 
 
 class ClusterGroup:
@@ -55,6 +57,7 @@ class ClusterGroup:
         self.lock_file, self.in_host_first, self.joined = worker.files.lock, False, False
         self._calls: deque[Callable[[], object]] = deque()
         self._is_awake = self.is_exiting = False
+        self._unsent = 0  # the elements that were posted since the event loop last ran
         self._error: BaseException | None = None  # of a call for which nobody has waited
         self._tasks: set[asyncio.Task[None]] = set()
         self._save: SaveState | None = None
@@ -142,7 +145,8 @@ class ClusterGroup:
 
     def send(self, index: int, array: Floats | None) -> None:
         """See `Collective.send`."""
-        self._post(lambda: self._collective.send(index, array))
+        self._unsent += 0 if array is None else array.size
+        self._post(lambda: self._collective.send(index, array), wake=self._unsent >= WAKE_SIZE)
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
         """See `Collective.finish`."""
@@ -185,6 +189,7 @@ class ClusterGroup:
 
     def _drain(self) -> None:
         self._is_awake = False  # first, so that a call that is posted meanwhile is not left behind
+        self._unsent = 0
         while self._calls:
             try:
                 self._calls.popleft()()

@@ -15,8 +15,8 @@ from paramserver.cluster import ClusterMap, Member, TableEntry
 from paramserver.rpc import Count, RequestMessage, message
 from paramserver_kernels.codec import CodecName
 
-MAX_CHUNK_SIZE = 1 << 19
-"""The most float32 elements in a chunk (2 MiB)."""
+MAX_CHUNK_SIZE = 1 << 21
+"""The most float32 elements in a chunk (8 MiB)."""
 MAX_GATHERED_BYTES = 64 << 20
 """The most bytes of parts and notes in one collective."""
 MAX_INLINE_BYTES = 256 << 10

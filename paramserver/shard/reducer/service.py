@@ -33,8 +33,8 @@ from paramserver.shard.reducer.messages import (
 )
 from paramserver.shard.reducer.payloads import compress_total, decompress
 
-MAX_INLINE_SIZE = 1 << 18
-"""The most elements of a chunk that is added on the event loop (about 0.1 ms)."""
+MAX_INLINE_SIZE = 1 << 19
+"""The most elements of a chunk that is added on the event loop (about 0.2 ms)."""
 
 
 class _Served(NamedTuple):

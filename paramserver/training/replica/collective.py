@@ -45,7 +45,7 @@ A = TypeVar("A")
 Body = list[Buffer] | Callable[[], list[Buffer]]
 """A request's body, or a function that encodes it when its turn comes."""
 
-MAX_UPLOADS, MAX_POLLS = 8, 64
+MAX_UPLOADS, MAX_POLLS = 4, 64
 """The most chunks of a collective that are being sent at once, and that are awaited at once. A poll
 queues behind the uploads on its connection, so their limit keeps the other direction busy.
 """

@@ -18,6 +18,8 @@ from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE
 
 CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
+USUAL_CHUNK_SIZE, ENOUGH_CHUNKS = 1 << 19, 32
+"""Chunks exceed this many elements (2 MiB) only if there are this many of them."""
 
 
 class ChunkLayout(NamedTuple):
@@ -41,10 +43,11 @@ def layout_of(sizes: tuple[int, ...]) -> ChunkLayout:
     """Cut arrays of these sizes into chunks of equal size.
 
     More chunks overlap the two directions better, and spread over more shards, but each costs two
-    requests. So their number grows with the square root of the size.
+    requests. So their number grows with the square root of the size, within the limits on their size.
     """
     total = sum(sizes)
-    count = max(math.isqrt(total // CHUNK_OVERHEAD), -(-total // MAX_CHUNK_SIZE))
+    usual = min(-(-total // USUAL_CHUNK_SIZE), ENOUGH_CHUNKS)
+    count = max(math.isqrt(total // CHUNK_OVERHEAD), usual, -(-total // MAX_CHUNK_SIZE))
     chunks = [Span(0, 0), *(Span(0, total).split(count) if total else ())]
     arrays = [Span(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
     stops = [chunk.stop for chunk in chunks]
