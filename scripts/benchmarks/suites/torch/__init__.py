@@ -48,7 +48,8 @@ class Model(NamedTuple):
 Figure = tuple[Case, str]
 """A case, and its key in the result of `System.steady_state`."""
 
-LONG_STEPS = Periods(warmup=Period(0.0, 2), window=Period(0.0, 4))
+LONG_STEPS = Periods(warmup=Period(0.0, 4), window=Period(0.0, 4))
+"""On both sides, the heap grows for four steps, and its page faults cost up to a second in each."""
 MEMORY_STEPS = Periods(warmup=Period(0.0, 1), window=Period(0.0, 3))
 CNN = Model("cnn", "cnn", 128, Periods(warmup=Period(1.0, 3), window=Period(6.0, 8)))
 FULL = Model("distilgpt2", "gpt2", 8, LONG_STEPS, ("transformers",))
