@@ -69,6 +69,17 @@ class Group(Protocol):
     def microbatches(self) -> int:
         """The number of microbatches per step. It is the same in all workers between two boundaries."""
 
+    @property
+    def initial_microbatches(self) -> int:
+        """The run's first number of microbatches, whose size every worker has the memory for."""
+
+    @property
+    def merged(self) -> Sequence[int]:
+        """The microbatches of each worker that has any, if they form one part of a step; else empty.
+
+        A collective with that many parts gives one to each of these workers, in order.
+        """
+
     def share(self, parts: int) -> Sequence[int]:
         """Return the parts that this worker would compute in a collective, for prefetching."""
 
@@ -129,7 +140,8 @@ class Group(Protocol):
 class LocalGroup:
     """The `Group` of a script that has no other workers. Nothing is saved or reported."""
 
-    is_main, microbatches = True, 1
+    is_main, microbatches, initial_microbatches = True, 1, 1
+    merged: Sequence[int] = ()
     settings: Any = None
 
     def share(self, parts: int) -> Sequence[int]:

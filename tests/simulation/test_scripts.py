@@ -101,7 +101,7 @@ def test_silent_worker_is_evicted_only_if_another_waits(workers: int) -> None:
     ("speeds", "hosts", "shares"),
     [
         ((1, 1, 1), "abc", [1, 1]),
-        ((1, 2, 1), "abc", [1, 2]),
+        ((1, 2, 1), "abc", [4, 8]),
         ((1, 1.5, 1), "aaa", [1, 1]),
         ((1, 20, 1), "aaa", [0, 2]),
     ],
@@ -113,7 +113,9 @@ def test_shares_follow_lasting_differences_of_speed(
     last: dict[str, int] = {}
 
     async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        last[run.loop.running().name] = len(replica.share(replica.microbatches))
+        own = last[run.loop.running().name] = len(replica.share(replica.microbatches))
+        if replica.merged:  # a worker then sends one sum
+            assert [replica.merged[i] for i in replica.share(len(replica.merged))] in ([own], [])
 
     train(watch, steps=12, work=1.0, speeds=speeds, hosts=tuple(hosts), elastic=True)
     assert [last["peer-2"], last["peer-1"]] == shares

@@ -181,7 +181,7 @@ class JaxRun(Run):
         self._structure = None
         for span in self._spans(batch.sizes):  # the body may skip some microbatches
             gradients, results = self._gradients(), []
-            part = self._pieces(self.step, span)[0]
+            part = self._pieces(self.step, span, batch.sizes)[0]
             for _ in range(2):
                 done = yield from batch.probe(part, gradients)
                 results.append(

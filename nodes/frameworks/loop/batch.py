@@ -218,7 +218,8 @@ class Batch:
         run, framework = self._run, self._script.framework
         while not isinstance(work := _next(collective), Total):
             pieces = [
-                run._pieces(self._step, self._spans[i]) for i in indices[work.start : work.stop]
+                run._pieces(self._step, self._spans[i], self.sizes)
+                for i in indices[work.start : work.stop]
             ]
             send = partial(gradients.send, collective)
             sums, notes = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send), []

@@ -145,7 +145,10 @@ class LocalRounds:
         """Return the microbatches that this worker computes. Its optimizer needs at least one."""
         own = self._script.group.share(parts)
         self._is_spare, self._began = not own, time.monotonic()
-        return own or [self._run.step % parts]
+        merged = self._script.group.merged
+        return own or [
+            merged.index(min(merged)) if len(merged) == parts else self._run.step % parts
+        ]
 
     def pop_work(self) -> tuple[int, float]:
         """Return the examples and seconds of this worker's microbatches since the last call."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import math
 import sys
@@ -11,7 +12,6 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
 from typing import Any, Generic, TypeVar
 
 import xxhash
@@ -233,7 +233,7 @@ class Run(ABC):
             return [part(index, count)] if index % limit in script.group.share(limit) else []
 
         with contextlib.closing(self._open_source(data, predict)) as source, self._evaluating():
-            while batches := list(islice(iter(source.next, None), limit)):
+            while batches := list(itertools.islice(iter(source.next, None), limit)):
                 checksum = self._seed(*(batch.checksum for batch in batches)) % 16**8
                 label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
                 collective = script.group.begin(label, len(batches), ())
@@ -353,11 +353,11 @@ class Run(ABC):
 
         def predict(index: int, count: int) -> list[Part]:
             step, offset = first + index // accumulate, index % accumulate * count
-            spans = self._spans([count] * accumulate)
+            spans = self._spans(counts := [count] * accumulate)
             return [
                 Part(part.start - offset, part.stop - offset, part.seed)
                 for i in script.group.share(len(spans))
-                for part in self._pieces(step, spans[i])
+                for part in self._pieces(step, spans[i], counts)
                 if offset <= part.start < offset + count
             ]
 
@@ -420,19 +420,35 @@ class Run(ABC):
         return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
 
     def _spans(self, counts: Sequence[int]) -> list[Span]:
-        """Return the microbatches of a step whose batches have these sizes. A short one has fewer."""
-        wanted = self._description.microbatches or self._script.group.microbatches
+        """Return the parts of a step whose batches have these sizes. A short one has fewer.
+
+        A part is a microbatch, or all of one worker's microbatches; see `Group.merged`.
+        """
+        group, examples = self._script.group, sum(counts)
+        wanted = self._description.microbatches or group.microbatches
+        if self._splits_batches and sum(group.merged) == wanted <= examples // self._min_examples:
+            edges = (examples * end // wanted for end in itertools.accumulate([0, *group.merged]))
+            return [Span(*pair) for pair in itertools.pairwise(edges)]
+        return self._split(counts, wanted)
+
+    def _split(self, counts: Sequence[int], microbatches: int) -> list[Span]:
         spans, start = list[Span](), 0
         for count in counts:
-            parts = min(-(-wanted // len(counts)), count // self._min_examples)
+            parts = min(-(-microbatches // len(counts)), count // self._min_examples)
             spans += Span(start, start + count).split(max(parts, 1) if self._splits_batches else 1)
             start += count
         return spans
 
-    def _pieces(self, step: int, span: Span) -> list[Part]:
-        """Return the examples of a microbatch, in as many pieces as this worker needs."""
-        count = -(-len(span) // self._max_examples) if self._max_examples else 1
-        pieces = span.split(max(min(count, len(span) // self._min_examples), 1))
+    def _pieces(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
+        """Return the examples of a part, in pieces that lie in one batch each and fit in memory."""
+        group, pieces = self._script.group, list[Span]()
+        limit = self._max_examples or max(len(span), 1)
+        if group.merged:
+            limit = min(limit, max(1, *map(len, self._split(counts, group.initial_microbatches))))
+        cuts = [end for end in itertools.accumulate(counts) if span.start < end < span.stop]
+        for start, stop in itertools.pairwise([span.start, *dict.fromkeys(cuts), span.stop]):
+            count = min(-(-(stop - start) // limit), (stop - start) // self._min_examples)
+            pieces += Span(start, stop).split(max(count, 1))
         return [Part(one.start, one.stop, self._seed(step, one.start)) for one in pieces]
 
     def _current_microbatch(self, what: str) -> Microbatch:

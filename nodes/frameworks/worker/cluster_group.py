@@ -76,6 +76,16 @@ class ClusterGroup:
         return self._replica.microbatches
 
     @property
+    def initial_microbatches(self) -> int:
+        """See `Group.initial_microbatches`."""
+        return self._replica.spec.table.microbatches
+
+    @property
+    def merged(self) -> Sequence[int]:
+        """See `Group.merged`."""
+        return self._replica.merged
+
+    @property
     def step(self) -> int:
         """The number of steps that the script has taken, or `SETUP` on its way to the run's state."""
         return self._output.step

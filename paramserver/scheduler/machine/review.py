@@ -48,6 +48,8 @@ MIN_SPEED_RATIO = 1.1
 """The least ratio of the highest speed to the lowest for which the microbatches are adapted."""
 MIN_MICROBATCH_SECONDS = 0.02
 """Overhead dominates a microbatch that is shorter than this, so its measured speed decides nothing."""
+MERGED_MICROBATCHES = 16
+"""The microbatches per worker into which a script's step is divided among unequal workers."""
 MIN_STEPS, MIN_GAIN = 8, 0.2
 """The conditions for a hint: the least steps that the attempt has trained, and the least fraction by
 which following the hint must be expected to shorten a step.
@@ -89,6 +91,8 @@ def _review_shares(run: Run, workers: list[Worker], now: float) -> None:
         _script_speeds(workers, shares, now) if run.spec.runs_script else measured_speeds(workers)
     )
     if _may_adapt(run, speeds):
+        if run.spec.runs_script:  # each worker sends one sum, whatever its share
+            speeds = [Speed(speed.example) for speed in speeds]
         suited = _suited_microbatches(run, speeds)
     else:
         suited = count
@@ -166,9 +170,12 @@ def _suited_microbatches(run: Run, speeds: list[Speed]) -> int:
     if limit < len(speeds):
         return count
     limit = min(limit, stride // run.spec.local_steps)
-    suited = suggest_microbatches(speeds, stride, count, limit)
-    # A script's microbatches never get larger than at its start, or they might not fit in memory.
-    return max(suited, run.spec.table.microbatches) if run.spec.runs_script else suited
+    if not run.spec.runs_script:
+        return suggest_microbatches(speeds, stride, count, limit)
+    # A script's worker merges its microbatches, so more of them cost nothing. Fewer might not fit.
+    fine = max(min(MERGED_MICROBATCHES * len(speeds), limit), count)
+    after, before = (balance(speeds, n, stride / n).seconds for n in (fine, count))
+    return fine if after < (1 - MIN_OVERLOAD) * before else count
 
 
 def _unequal_speeds(run: Run, speeds: list[Speed]) -> str | None:

@@ -78,6 +78,7 @@ class Collective:
         plan: The plan that the workers have adopted.
         call: What the workers compute.
         buffer: Receives the totals. It may be that of ``previous``; see `paramserver.shard.reducer`.
+        shares: The proportion in which the workers divide the parts.
         previous: The last collective, whose totals others may lack until a chunk of this one closes.
         residual: If given, the chunks are compressed with the run's codec; float32 [sum of the sizes].
 
@@ -91,12 +92,13 @@ class Collective:
         plan: ReplicaPlan,
         call: Call,
         buffer: Floats,
+        shares: Sequence[int],
         previous: Collective | None,
         residual: Floats | None,
     ) -> None:
         lossy = session.spec.table.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
-        self._residual = residual
+        self._residual, self._shares = residual, shares
         self._session, self._plan, self._call, self._buffer = session, plan, call, buffer
         self._rank, self._live = plan.members.index(session.me), session.live(plan)
         self._is_alone = len(self._live) == 1
@@ -143,7 +145,7 @@ class Collective:
         return self._subtree
 
     def _unassigned(self) -> Span | None:
-        own = parts_of(self._rank, self._plan.shares, self._live, self._call.parts)
+        own = parts_of(self._rank, self._shares, self._live, self._call.parts)
         return first_subtree((part for part in own if part not in self._computed), self._call.parts)
 
     def send(self, index: int, array: Floats | None) -> None:

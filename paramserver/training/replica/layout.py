@@ -62,6 +62,15 @@ def layout_of(sizes: tuple[int, ...]) -> ChunkLayout:
     return ChunkLayout(arrays, chunks, pieces, chunks_of)
 
 
+def merged_shares(shares: Sequence[int], initial: int) -> list[int]:
+    """Return the positive shares if each worker's microbatches form one part of a step, or else none.
+
+    A worker then sends one sum, and can overlap that with all of its backward pass. The total depends
+    on the shares, so this happens only in a run that has left its ``initial`` number of microbatches.
+    """
+    return [share for share in shares if share] if sum(shares) > initial else []
+
+
 def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:
     """Return the parts that a worker computes: its own, and its share of those of evicted workers.
 

@@ -18,7 +18,7 @@ from paramserver.scheduler.messages import Outcome, ReplicaPlan, ScriptRecord
 from paramserver.shard.reducer.messages import MAX_PARTS
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
 from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
-from paramserver.training.replica.layout import parts_of
+from paramserver.training.replica.layout import merged_shares, parts_of
 from paramserver.training.replica.rows import ReplicaRows
 from paramserver.training.replica.session import Session, reportable
 
@@ -87,12 +87,22 @@ class ScriptReplica:
         """The number of microbatches per step. It is the same in all workers between two boundaries."""
         return self._plan.microbatches
 
+    @property
+    def merged(self) -> Sequence[int]:
+        """The microbatches of each worker that has any, if they form one part of a step; else empty.
+
+        A collective with that many parts gives one to each of these workers, in order.
+        """
+        return merged_shares(self._plan.shares, self.spec.table.microbatches)
+
+    def _shares(self, parts: int) -> Sequence[int]:
+        shares = self._plan.shares
+        return [min(share, 1) for share in shares] if parts == len(self.merged) else shares
+
     def share(self, parts: int) -> Sequence[int]:
         """Return the parts that this worker would compute in a collective, for prefetching."""
-        plan = self._plan
-        return parts_of(
-            plan.members.index(self._session.me), plan.shares, self._session.live(plan), parts
-        )
+        rank, live = self._plan.members.index(self._session.me), self._session.live(self._plan)
+        return parts_of(rank, self._shares(parts), live, parts)
 
     async def boundary(self, *, checkpoint: bool = False) -> bool:
         """Pass a place at which the script's state is complete. ``checkpoint`` asks for one now.
@@ -246,7 +256,8 @@ class ScriptReplica:
         session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
         call = Call(session.collective, label, parts, tuple(sizes), note)
         residual = self._residual(stream, call.sizes) if stream else None
-        self._current = Collective(session, plan, call, self._buffer, previous, residual)
+        shares = self._shares(parts)
+        self._current = Collective(session, plan, call, self._buffer, shares, previous, residual)
         return self._current
 
     def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:

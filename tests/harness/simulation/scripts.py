@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from random import Random
 
@@ -375,18 +376,19 @@ class ScriptRun:
         self, replica: ScriptReplica, state: State, sizes: tuple[int, ...]
     ) -> None:
         label = await self.before_collective(replica, state)
-        parts, rng, note = replica.microbatches, self.loop.random, repr(state).encode()
-        edges, own = Span(0, EXAMPLES).edges(parts), replica.share(parts)
+        ends = [*accumulate(replica.merged or [1] * replica.microbatches, initial=0)]
+        parts, rng, note = len(ends) - 1, self.loop.random, repr(state).encode()
+        edges, own = [EXAMPLES * end // ends[-1] for end in ends], replica.share(parts)
         if state.step == self._interrupts and not replica.is_main:
             self._withhold()
         collective = replica.begin(label, parts, sizes, note)
         while not isinstance(total := await collective.next(), Total):
             examples = Span(edges[total.start], edges[total.stop])
             self.events["takeovers"] += total.start not in own
-            await self._compute(len(total) / 2)
+            await self._compute(half := (ends[total.stop] - ends[total.start]) / 2)
             collective.send(0, integers(state.weights, examples, sizes[0]))
             collective.send(3, np.full(sizes[3], rng.random(), np.float32))
-            await self._compute(len(total) / 2)
+            await self._compute(half)
             collective.send(2, floats(total))
             if total.stop == parts:
                 collective.send(4, np.ones(sizes[4], np.float32))

@@ -1,0 +1,34 @@
+"""Merged microbatches follow the shares, and still fit in memory and in their batches."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from nodes.frameworks.group import LocalGroup
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+from tests.harness.scripts import new_script
+
+
+@pytest.mark.parametrize(
+    ("initial", "batches", "expected"),
+    [
+        (1, [16], [12, 4]),
+        (2, [16], [6, 6, 4]),
+        (1, [8, 8], [8, 4, 4]),
+        (1, [3], [1, 1, 1]),
+    ],
+    ids=["one part each", "bounded by the first size", "cut between batches", "short step"],
+)
+def test_each_example_counts_once(initial: int, batches: list[int], expected: list[int]) -> None:
+    group = LocalGroup()
+    group.microbatches, group.initial_microbatches, group.merged = 8, initial, [6, 2]
+    examples = np.arange(sum(batches), dtype=np.float32)[:, None]
+    with new_script(group):
+        run = NumpyRun(model := Model(1))
+        for batch in run.steps(np.split(examples, len(batches)), accumulate=len(batches)):
+            for x in batch:
+                run.output(len(x))
+                run.backward(float(x.mean()), x.mean(axis=0))
+    assert batch.outputs == expected
+    assert model.gradient == pytest.approx(examples.mean(axis=0))
