@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.errors import DeadlineExceeded
 from paramserver.rpc.requests import Request, Response
-from paramserver.rpc.tcp.frame_stream import LOW_WATERMARK
+from paramserver.rpc.tcp.frame_stream import MAX_WATERMARK
 from paramserver.rpc.wire.frames import Flags
 from tests.harness.virtual_time import takes
 from tests.harness.wire import (
@@ -58,7 +58,7 @@ async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction
 
 @in_virtual_time
 async def test_low_watermark_hides_neither_slow_progress_nor_the_end_of_a_body() -> None:
-    data, burst = frame(Query("put"), 1, body=bytes(8 * LOW_WATERMARK)), 3 * LOW_WATERMARK
+    data, burst = frame(Query("put"), 1, body=bytes(8 * MAX_WATERMARK)), 3 * MAX_WATERMARK
     async with serving(reply_with_size) as server, raw_client(server.address) as raw:
         (connection,) = server.connections
         own = connection._transport.get_extra_info("socket")
@@ -73,7 +73,7 @@ async def test_low_watermark_hides_neither_slow_progress_nor_the_end_of_a_body()
         await until(lambda: connection._receiver.body_left == 1)
         assert not is_raised()
         raw.send(data[-1:])
-        assert (await raw.read())[1] == Reply("put", 8 * LOW_WATERMARK)
+        assert (await raw.read())[1] == Reply("put", 8 * MAX_WATERMARK)
 
 
 @with_timers

@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 0.5
 """Seconds to wait for buffered bytes to be sent when closing."""
-LOW_WATERMARK = 224 << 10
-"""The bytes of a large body that the kernel collects before it wakes the event loop."""
+MIN_WATERMARK, MAX_WATERMARK = 64 << 10, 448 << 10
+"""The range of the bytes of a large body that the kernel collects before it wakes the event loop."""
 MAX_PARTIAL_RECORD = 32 << 10
 """An upper bound on the bytes that TLS has taken from the socket, but cannot decrypt yet."""
 
@@ -82,7 +82,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self.address = ""
         self.last_received = self._loop.time()
         self._received = 0  # bytes since the last tick
-        self._collecting = False  # True while the socket has the `LOW_WATERMARK`
+        self._watermark = 1
         self._liveness = Liveness()
         self._interval = self._idle_interval = 0.0
         self._idle = False
@@ -266,15 +266,13 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
         The bytes that the kernel waits for must be certain to come, so the end of a body is read as it
         arrives. They also must not hide a slow link's progress from the liveness checks. So each check
-        lowers the watermark, and it rises again only after that many bytes have arrived.
+        lowers the watermark, and it never exceeds the bytes that have arrived since that check.
         """
-        collecting = (
-            self._received >= LOW_WATERMARK
-            and self._receiver.body_left >= LOW_WATERMARK + MAX_PARTIAL_RECORD
-        )
-        if collecting != self._collecting and not self.closed and self._transport is not None:
-            self._collecting = collecting
-            set_low_watermark(self._transport, LOW_WATERMARK if collecting else 1)
+        size = min(MAX_WATERMARK, self._received, self._receiver.body_left - MAX_PARTIAL_RECORD)
+        watermark = size if size >= MIN_WATERMARK else 1
+        if watermark != self._watermark and not self.closed and self._transport is not None:
+            self._watermark = watermark
+            set_low_watermark(self._transport, watermark)
 
     def _send(
         self,

@@ -17,13 +17,12 @@ from collections.abc import Callable
 
 from paramserver.rpc.wire.receiver import HANDSHAKE_SCRATCH_SIZE
 
-CHUNK_SIZE = 112 << 10
-"""The bytes that are encrypted at once. They make seven TLS records, which fit in 128 KiB."""
-READ_SIZE = 256 << 10
+CHUNK_SIZE = 240 << 10
+"""The bytes that are encrypted at once. They make 15 TLS records, which fit in 256 KiB."""
+READ_SIZE = 512 << 10
 """The maximum bytes that are read from the socket at once.
 
-Decrypting is slower than encrypting. Reading two chunks at a time halves the number of event loop
-iterations that the receiver needs.
+Each read costs a turn of the event loop, and on a busy core it also interrupts the computation.
 """
 MAX_BURST = 4 << 20
 """The bytes that a session encrypts before it yields to the event loop."""
