@@ -14,6 +14,13 @@ SLICE_OVERHEAD_BYTES = 250_000
 """The fixed cost of one more slice, as the bytes that take as long to transfer and update."""
 MAX_SLICE_BYTES = 4 * 1024 * 1024
 TARGET_SLICES = 16
+MAX_TAIL_SLICE_BYTES = 2 * 1024 * 1024
+"""If a table's slices are larger than this, its last two are split in half.
+
+Between hosts, the link is idle from the arrival of a step's last weights until the backward pass has
+finished a slice for another host. Both concern the last layers, so small slices there shorten the gap.
+Elsewhere they cost more CPU time than they save.
+"""
 MAX_SLICES = 4096
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
 """The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`
@@ -26,7 +33,8 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
     """Partition a table of ``size`` elements into slices.
 
     A large enough table has at least 16 slices of at most 4 MiB; slices are larger only if there
-    would be more than 4096. All slices but the last have the same size, a multiple of 128 bytes.
+    would be more than 4096. All slices start at a multiple of 128 bytes. All but the last have the same
+    size, unless ``min_slice_bytes`` is None and `MAX_TAIL_SLICE_BYTES` applies.
 
     Args:
         size: The number of elements.
@@ -50,7 +58,11 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
         min(-(-total // slices), MAX_SLICE_BYTES), -(-total // MAX_SLICES), min_slice_bytes or 0
     )
     elements = -(-slice_bytes // ALIGNMENT) * ALIGNMENT // ITEMSIZE
-    return (*range(0, size, elements), size)
+    starts = [*range(0, size, elements)]
+    if not min_slice_bytes and slice_bytes > MAX_TAIL_SLICE_BYTES and len(starts) < MAX_SLICES - 1:
+        half = -(-slice_bytes // (2 * ALIGNMENT)) * ALIGNMENT // ITEMSIZE
+        starts[-2:] = range(starts[-2], size, half)
+    return (*starts, size)
 
 
 @lru_cache(maxsize=64)

@@ -28,6 +28,19 @@ def test_bounds_cover_the_table_in_slices_of_the_promised_size(size: int) -> Non
         assert lengths[0] <= 4 * 1024 * 1024
 
 
+@given(st.integers(1, 1 << 33))
+def test_default_bounds_ascend_and_are_aligned(size: int) -> None:
+    bounds = slice_bounds(size)
+    assert (bounds[0], bounds[-1]) == (0, size)
+    assert len(bounds) - 1 <= 4096
+    assert all(start < stop and start % 32 == 0 for start, stop in pairwise(bounds))
+
+
+def test_the_last_two_large_slices_are_halved() -> None:
+    mebibytes = [(stop - start) >> 18 for start, stop in pairwise(slice_bounds(10 << 20))]
+    assert mebibytes == [4] * 8 + [2] * 4
+
+
 def test_bounds_are_stable() -> None:
     assert slice_bounds(4810, 4096) == (0, 1024, 2048, 3072, 4096, 4810)
     assert slice_bounds(407_050) == (0, 203_552, 407_050)
@@ -41,8 +54,8 @@ def test_bounds_are_stable() -> None:
         (250_000, 2),
         (999_999, 2),
         (1_000_000, 4),
-        (16_000_000, 16),
-        (80_000_000, 77),
+        (16_000_000, 18),
+        (80_000_000, 78),
     ],
 )
 def test_a_table_has_only_as_many_slices_as_its_size_justifies(size: int, slices: int) -> None:
