@@ -16,10 +16,11 @@ SNAPSHOT_ROWS = -1
 """The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
 MAX_ENCODED_PUSHES = 64
 """The maximum number of encoded pushes in a round or a step, all of which a backup has to decode."""
-STEP_LANES = 3
+STEP_LANES = 2
 """The number of messages with BSP steps that may be in flight to a successor on another host.
 
-With only one, the link would be idle while the successor replays a step.
+With only one, the link would be idle while the successor replays a step. With more, a slice of the
+first layers, which is the last to be complete, would queue behind slices that are needed later.
 """
 
 

@@ -116,6 +116,9 @@ class Overlap:
         """
 
         async def stage_finished() -> None:
+            # Other workers cannot start their backward pass before this host has replicated the last
+            # step. If these sums delayed that, the hosts would take turns at waiting for each other.
+            await self._table.wait_for_replication(step - 1)
             while await window.acquire():
                 while (index := await self._finished.get()) not in stageable:
                     pass

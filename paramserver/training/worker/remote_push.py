@@ -28,7 +28,7 @@ MAX_OPEN_SLICES = 64
 All workers push the slices in the same order, so they cannot wait for each other in a cycle.
 """
 MAX_ORDERING_DELAY = 0.25
-"""The seconds for which a push may hold back its requests, so that they arrive in the slices' order."""
+"""The seconds for which a worker may hold back requests, so that more urgent bytes get its link."""
 
 
 @dataclass(slots=True)
@@ -75,14 +75,16 @@ class RemotePush(StepPush):
         if self._is_resend and self._message.norm is None:
             self._overlapped.on_weights(None)
         self._is_resend = True
-        # The first layers are finished last, so they are still being staged. If the other slices closed
-        # their step now, their replication would take the link before the layers that are needed first.
-        if staging := [task for task in self._staged.values() if not task.done()]:
-            await asyncio.wait(staging, timeout=MAX_ORDERING_DELAY)
         window, router = asyncio.Semaphore(MAX_OPEN_SLICES), self._router
+        staging = [task for task in self._staged.values() if not task.done()]
 
         async def send(index: int) -> None:
             async with window:
+                # The first layers are finished last, so they may still be being staged. If this host's
+                # slices closed their step now, their replication would compete with them for its link.
+                # Other hosts' slices do not wait, because those hosts' links may be idle already.
+                if staging and router.groups([index])[0].member.host == self._host:
+                    await asyncio.wait(staging, timeout=MAX_ORDERING_DELAY)
                 await router.send_to_all(self._send_group, slices=[index])
 
         await gather_or_cancel(map(send, sorted(self._open)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 from collections import Counter
@@ -25,8 +26,8 @@ from paramserver.client import (
 from paramserver.cluster import STAGED_COPIES, Member
 from paramserver.errors import BadMessage, ParamserverError, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, Encoded, ErrorFeedback, SliceCodec, fits_event_loop
-from paramserver.shard.messages import Pull, PullReply, StageSums
-from paramserver.training.worker.remote_push import Overlapped, RemotePush
+from paramserver.shard.messages import Pull, PullReply, PushSums, SliceRef, StageSums
+from paramserver.training.worker.remote_push import MAX_ORDERING_DELAY, Overlapped, RemotePush
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 log = logging.getLogger(__name__)
@@ -79,6 +80,25 @@ class WorkerTable(TableClient):
             if members[primary].host != self._host
             and bodies * held[primary] <= STAGED_COPIES * entry.slices
         }
+
+    async def wait_for_replication(self, step: int) -> None:
+        """Wait, at most `MAX_ORDERING_DELAY`, until this host's primaries have replicated ``step``.
+
+        The wait only orders the traffic on this host's link, so an error merely ends it. It polls the
+        last of those slices, which is replicated last, with a push that has no sums.
+        """
+        entry = self.router.entry
+        near = (i for i in reversed(range(entry.slices)) if self._primary(i).host == self._host)
+        if step < 0 or (index := next(near, None)) is None:
+            return
+        refs, router = [SliceRef(index, entry.chain_versions[index])], self.router
+        poll = PushSums(self.name, *self.me, step, 1, [], slices=refs, wait=MAX_ORDERING_DELAY)
+        with contextlib.suppress(ParamserverError, TimeoutError):
+            async with asyncio.timeout(MAX_ORDERING_DELAY):  # progress extends the shard's wait
+                address = self._primary(index).address
+                await router.pool.request(
+                    address, poll, timeout=router.timeout, attempt=router.attempt
+                )
 
     async def stage(
         self, index: int, step: int, body: Sequence[memoryview], replica: Member | None = None

@@ -19,10 +19,12 @@ from nodes.builtin.worker import learner
 from paramserver.base.arrays import Floats
 from paramserver.shard.dense.staging import Staging
 from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp import BspTrainer
 from paramserver.training.worker.remote_push import RemotePush
+from paramserver.training.worker.table import WorkerTable
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_reference, until
 from tests.harness.computes import StartTogether
 from tests.system.cluster.test_replicated_rounds import counted
@@ -121,6 +123,38 @@ async def test_weights_are_bit_identical_on_any_number_of_hosts(
             assert bool(counted(running.peers, "replayed_updates")) == (hosts > 1)
             assert not counted(running.peers, "mismatched_updates")
         assert len(+used) == (4 if hosts > 1 else 0), used
+
+
+async def test_worker_stages_nothing_before_its_host_has_replicated_the_previous_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acknowledged, lags = dict[tuple[str, int], int](), list[int]()
+    staged, stage, deliver = threading.Event(), WorkerTable.stage, Replicator._deliver
+
+    async def delivering(replicator: Replicator, table: Any, stream: Any, batches: Any) -> bool:
+        if is_acknowledged := await deliver(replicator, table, stream, batches):
+            for batch in batches:
+                acknowledged[replicator._me.name, batch.message.slice] = batch.message.step
+        return is_acknowledged
+
+    def staging(table: WorkerTable, index: int, step: int, *rest: Any) -> Any:
+        if step:
+            last = max(key for key in acknowledged if key[0] == table.me.name)
+            lags.append(step - acknowledged[last])
+            staged.set()
+        return stage(table, index, step, *rest)
+
+    def hold(_: str, compute: Any, out: Floats, info: MicrobatchInfo) -> Any:
+        result = compute()
+        assert not (info.step and is_last(info)) or staged.wait(60)
+        return result
+
+    monkeypatch.setattr("paramserver.training.worker.table.MAX_ORDERING_DELAY", 30.0)
+    monkeypatch.setattr(WorkerTable, "stage", staging)
+    monkeypatch.setattr(Replicator, "_deliver", delivering)
+    async with training(recipe_with(PLAIN), tmp_path, hold, both=2, hosts=2) as (_, task):
+        await weights_of(task)
+    assert max(lags) <= 0
 
 
 async def test_compressed_pushes_are_handed_to_the_backup(
