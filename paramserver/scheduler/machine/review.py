@@ -40,9 +40,10 @@ new run adapts quickly, and one that has trained for a while ignores a short dis
 """
 COLD_STEPS = 3
 """Shares are not reviewed until the attempt has trained this many steps."""
-MIN_OVERLOAD, MIN_REVIEWS = 0.05, 3
-"""The fraction of a step by which a worker must delay it, and in how many reviews in a row. A review
-that finds it `CLEARLY_SLOWER` counts twice.
+MIN_OVERLOAD, FULL_OVERLOAD, MIN_REVIEWS = 0.05, 0.15, 3
+"""A worker is overloaded if it delays a step by the first fraction. A delay of the second fraction must
+last for `MIN_REVIEWS` reviews, and a smaller one for proportionally more. A review that finds the
+worker `CLEARLY_SLOWER` counts twice.
 """
 MIN_SPEED_RATIO = 1.1
 """The least ratio of the highest speed to the lowest for which the microbatches are adapted."""
@@ -97,15 +98,21 @@ def _review_shares(run: Run, workers: list[Worker], now: float) -> None:
     else:
         suited = count
         _record_hint(run, "microbatches", _unequal_speeds(run, speeds), now)
-    best = balance(speeds, suited, stride / suited)
-    is_equal = all(best.counts) and best.counts == equal_shares(len(workers), suited)
+    best, least = balance(speeds, suited, stride / suited)
+    times, equal = finish_times(speeds, shares, stride / count), equal_shares(len(workers), suited)
     # A real step also has costs that no shares change, and that the prediction leaves out.
-    limit = best.seconds + MIN_OVERLOAD * max(best.seconds, *(speed.step for speed in speeds))
-    for worker, seconds in zip(workers, finish_times(speeds, shares, stride / count), strict=True):
-        # Equal shares return as soon as they are about as good as the best.
-        is_overloaded = best.counts != shares and (is_equal or seconds > limit)
-        weight = 2 if seconds > CLEARLY_SLOWER * limit else 1
-        worker.overloads = worker.overloads + weight if is_overloaded else 0
+    step = max(least, *(speed.step for speed in speeds))
+    limit = least + MIN_OVERLOAD * step
+    if suited == count and max(finish_times(speeds, equal, stride / count)) <= limit:
+        best = equal
+    is_equal = all(best) and best == equal
+    for worker, seconds in zip(workers, times, strict=True):
+        if best == shares or (seconds <= limit and not is_equal):
+            worker.overloads = 0
+        elif seconds > CLEARLY_SLOWER * limit:
+            worker.overloads += 2
+        else:  # equal shares return whenever they overload nobody
+            worker.overloads += 1 if is_equal else min((seconds - least) / step / FULL_OVERLOAD, 1)
     if any(worker.overloads >= MIN_REVIEWS for worker in workers):
         for worker, speed in zip(workers, speeds, strict=True):
             worker.planned_speed, worker.overloads = None if is_equal else speed, 0

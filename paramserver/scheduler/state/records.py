@@ -194,7 +194,7 @@ class Worker:
         push_seconds: Time per push in its last SSP or ASP task.
         speed: Its speed in BSP; None until it is measured.
         planned_speed: The speed that decides its share of a step; None if it counts as typical.
-        overloads: Consecutive reviews that have found its share too large.
+        overloads: Consecutive reviews that have found its share too large, weighted by the delay.
         plan: The revision of its `StepPlan`, which lists its microbatches in the open BSP steps.
         plan_done: The revision that it last reported to be following or to have completed.
         stepped_at: Time at which it last advanced to another BSP step, or got work after idling.
@@ -228,7 +228,7 @@ class Worker:
     push_seconds: float | None = None
     speed: Speed | None = None
     planned_speed: Speed | None = None
-    overloads: int = 0
+    overloads: float = 0.0
     plan: int = 0
     plan_done: int | None = None
     stepped_at: float = 0.0

@@ -98,6 +98,13 @@ def test_equal_workers_keep_equal_shares_after_slow_first_steps() -> None:
     assert shares_over(started(3, "host", elastic_microbatches=True), steps) == [[1, 1, 1]] * 8
 
 
+def test_small_delay_of_a_network_bound_step_must_last_longer() -> None:
+    speeds = [Speed(seconds / BATCH, 0.25, 0.9) for seconds in (0.105, 0.246, 0.465)]  # as measured
+    history = shares_over(started(3), [speeds] * 9)
+    assert history[:7] == [[1, 1, 1]] * 7
+    assert history[-1] == [2, 1, 0]
+
+
 def test_equal_workers_keep_equal_shares_if_noise_hits_them_in_turn(
     rng: np.random.Generator,
 ) -> None:
