@@ -8,6 +8,7 @@ import os
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,8 @@ from tempfile import TemporaryDirectory
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.commands import Command, Event
+from scripts.benchmarks.harness import environments
+from scripts.benchmarks.harness.commands import OUTPUT, Command, Event
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.processes import Children
@@ -35,7 +37,8 @@ from scripts.benchmarks.suites.steady_run import (
     slope,
     steady_progress,
 )
-from scripts.benchmarks.suites.torch.hosts import training_script
+from scripts.benchmarks.suites.torch import trainer
+from scripts.benchmarks.suites.torch.hosts import recipe_script, torchrun, training_script
 
 ROUNDS = 3
 MLP = {
@@ -71,7 +74,7 @@ class Scenario:
 
     Attributes:
         name: The start of its rows' names.
-        job: What every side trains.
+        job: What every side trains; None for the `trainer` script, with torchrun as DDP.
         targets: The target of each row, by the side that it compares with `OURS`.
         buckets: The bucket sizes in MB of which DDP gets the fastest.
         compiled: Whether DDP also tries `torch.compile`.
@@ -83,7 +86,7 @@ class Scenario:
     """
 
     name: str
-    job: Job
+    job: Job | None
     targets: Mapping[str, float | None]
     buckets: Sequence[float] = (1, 5, 25)
     compiled: bool = False
@@ -96,8 +99,10 @@ class Scenario:
     def case(self, side: str) -> Case:
         """Return the case that compares ``side`` with `OURS`."""
         unit = "MB" if self.traffic else "examples/s"
-        sets = set_options(self.job.overrides)
-        params = {"recipe": self.job.recipe, "options": sets, "buckets": self.buckets}
+        params: dict[str, object] = {}
+        if self.job is not None:
+            sets = set_options(self.job.overrides)
+            params = {"recipe": self.job.recipe, "options": sets, "buckets": self.buckets}
         return Case(f"{self.name}/{side}", unit, 1.0, params, self.targets[side])
 
 
@@ -114,6 +119,8 @@ def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
         Scenario("mlp/10gbit", mlp, untargeted, rate=10e9),
         Scenario("script/1gbit", mlp, {DDP: 0.9}, script=True),
         Scenario("script/half-speed", mlp, {DDP: 1.15}, half_speed=True, script=True),
+        Scenario("trainer/100mbit", None, {DDP: 0.95, ONE_HOST: 1.7}, rate=100e6),
+        Scenario("trainer/half-speed", None, {DDP: 1.2}, rate=100e6, half_speed=True),
         Scenario("mlp/half-speed", mlp, {DDP: 1.15, ONE_HOST: 1.0}, half_speed=True),
         *(
             Scenario(
@@ -137,14 +144,17 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         mnist, *others = prepare_jobs(Path(directory), settings, reporter)
         for scenario in scenarios(mnist if settings.quick else mnist.with_keys(MLP), *others):
             sides = [side for side in scenario.targets if has_torch or side != DDP]
-            if sides := [side for side in sides if reporter.selects(scenario.case(side))]:
-                await _compare(settings, reporter, scenario, sides)
+            sides = [side for side in sides if reporter.selects(scenario.case(side))]
+            if sides and scenario.job is not None:
+                await _compare(settings, reporter, scenario, scenario.job, sides)
+            elif sides and all(is_installed(name, reporter) for name in ("transformers", "peft")):
+                await _compare_trainers(settings, reporter, scenario, sides)
 
 
 async def _compare(
-    settings: Settings, reporter: Reporter, scenario: Scenario, sides: Sequence[str]
+    settings: Settings, reporter: Reporter, scenario: Scenario, job: Job, sides: Sequence[str]
 ) -> None:
-    job = scenario.job.with_keys({**UNINTERRUPTED, "device.select": settings.device})
+    job = job.with_keys({**UNINTERRUPTED, "device.select": settings.device})
     timed = HALF_SPEED_PERIODS if scenario.half_speed else PERIODS
     periods = (TRAFFIC_PERIODS if scenario.traffic else timed).under(settings)
     links = equal_links(scenario.hosts, scenario.rate)
@@ -155,11 +165,8 @@ async def _compare(
 
     async def all_hosts(job: Job) -> Costs:
         if scenario.script:
-            started = training_script(network, job, settings.device)
-            async with started as (run, groups), _slowed(scenario, *groups):
-                done = max(event.get("step", 0) for event in run.events)
-                warmup = Period(periods.warmup.seconds, periods.warmup.steps + done)
-                return await _steady_costs(run, Periods(warmup, periods.window), network)
+            started = training_script(network, recipe_script(job), settings.device)
+            return await _script_costs(started, scenario, periods, network)
         async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
             await cluster.start()
             last = cluster.peers[len(links) - 1].process.pid
@@ -177,8 +184,52 @@ async def _compare(
         }
         if DDP in sides:
             runs[DDP] = await _start_ddp(ranks, reporter, scenario, network)
-        selected = {side: runs[side] for side in (OURS, *sides)}
-        rounds = await alternate(reporter, selected, settings.rounds_or(ROUNDS, quick=1))
+        await _report(settings, reporter, scenario, runs, sides)
+
+
+async def _compare_trainers(
+    settings: Settings, reporter: Reporter, scenario: Scenario, sides: Sequence[str]
+) -> None:
+    periods = (HALF_SPEED_PERIODS if scenario.half_speed else PERIODS).under(settings)
+
+    async def one_host() -> Costs:
+        env = environments.for_baseline()
+        async with network.hosts[0].running(trainer.__name__, OUTPUT, env=env) as run:
+            return await _steady_costs(run, periods, network)
+
+    async with open_network(equal_links(scenario.hosts, scenario.rate), settings.cores) as network:
+        measure = partial(_script_costs, scenario=scenario, periods=periods, network=network)
+        runs: dict[str, Measure] = {
+            OURS: lambda: measure(training_script(network, [trainer.__file__], settings.device)),
+            DDP: lambda: measure(torchrun(network, trainer.__file__)),
+            ONE_HOST: one_host,
+        }
+        await _report(settings, reporter, scenario, runs, sides)
+
+
+async def _script_costs(
+    started: AbstractAsyncContextManager[tuple[Command, list[int]]],
+    scenario: Scenario,
+    periods: Periods,
+    network: Network,
+) -> Costs:
+    """Measure a script, whose warm-up begins once all hosts train."""
+    async with started as (run, groups), _slowed(scenario, *groups):
+        done = max(event.get("step", 0) for event in run.events)
+        warmup = Period(periods.warmup.seconds, periods.warmup.steps + done)
+        return await _steady_costs(run, Periods(warmup, periods.window), network)
+
+
+async def _report(
+    settings: Settings,
+    reporter: Reporter,
+    scenario: Scenario,
+    runs: Mapping[str, Measure],
+    sides: Sequence[str],
+) -> None:
+    """Alternate between our side and the other ``sides``, and report a row for each of those."""
+    selected = {side: runs[side] for side in (OURS, *sides)}
+    rounds = await alternate(reporter, selected, settings.rounds_or(ROUNDS, quick=1))
     key = "megabytes" if scenario.traffic else "seconds"
     costs = {side: [each[key] for each in results] for side, results in rounds.items()}
     for side in sides:

@@ -1,38 +1,63 @@
-"""Trains a recipe's model as a PyTorch script, on the hosts of the suite ``lan``.
+"""Starts PyTorch scripts on the hosts of the suite ``lan``.
 
-This file is also that script. Its model, optimizer and minibatches are those of the baseline in `ddp`.
+This file is also the script that trains a recipe's model. Its model, optimizer and minibatches are
+those of the baseline in `ddp`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
+from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.suites.ddp import fused_optimizer, load_task, use_one_thread
 from scripts.benchmarks.suites.jobs import Job, set_options
 from scripts.benchmarks.suites.kernels.torch_network import build_network
 from scripts.benchmarks.suites.slowlink.cluster import Cluster
-from scripts.benchmarks.suites.slowlink.network import Host, Network
+from scripts.benchmarks.suites.slowlink.network import INTERFACE, Host, Network
 from scripts.benchmarks.suites.steady_run import EPOCHS
 
 MINIBATCHES = 16
 """The script prepares this many minibatches in advance and repeats them, as the baseline does."""
+TORCHRUN_PORT = 29500
+"""Each host has its own network namespace, so this port is free."""
+
+
+def recipe_script(job: Job) -> tuple[str, ...]:
+    """Return the path and the arguments of the script that trains a job's model."""
+    return __file__, job.recipe, *set_options(job.overrides)
+
+
+@contextlib.asynccontextmanager
+async def torchrun(network: Network, script: str) -> AsyncIterator[tuple[Command, list[int]]]:
+    """Like `training_script`, but with one rank of torchrun per host; the script gets `OUTPUT`."""
+    env = environments.for_baseline() | {"GLOO_SOCKET_IFNAME": INTERFACE}
+    master = f"--master-addr={network.hosts[0].address}", f"--master-port={TORCHRUN_PORT}"
+    async with contextlib.AsyncExitStack() as stack:
+        agents = []
+        for rank, host in enumerate(network.hosts):
+            options = f"--nnodes={len(network.hosts)}", f"--node-rank={rank}", *master
+            running = host.running("torch.distributed.run", *options, script, OUTPUT, env=env)
+            agents.append(await stack.enter_async_context(running))
+        await agents[0].until(lambda: agents[0].events, "train")
+        yield agents[0], [*{os.getpgid(process.pid) for process in agents[-1].family()}]
 
 
 @contextlib.asynccontextmanager
 async def training_script(
-    network: Network, job: Job, device: str
+    network: Network, script: Sequence[str], device: str
 ) -> AsyncIterator[tuple[Command, list[int]]]:
     """Start a shard and a worker on each host, and wait until all of them train.
 
     Yields:
         The driver, which has started the first host's worker, and the last host's process groups.
     """
-    script, (first, *others) = (__file__, job.recipe, *set_options(job.overrides)), network.hosts
+    first, *others = network.hosts
     async with Cluster(network, ["shard"] * len(network.hosts), device, {}) as cluster:
 
         async def start(host: Host, *command: str) -> Command:
