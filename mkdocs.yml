@@ -16,6 +16,7 @@ nav:
       - tutorials/first-run.md
       - tutorials/fault-tolerance.md
       - tutorials/pytorch.md
+      - tutorials/language-model.md
   - Your own script:
       - how-to/pytorch.md
       - how-to/accelerate.md
