@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from paramserver.rpc.tcp.liveness import idle_timeout_for
     from paramserver.rpc.tcp.network import TcpNetwork
     from paramserver.rpc.tcp.server import Server
-    from paramserver.rpc.tcp.shared_memory import is_lent
+    from paramserver.rpc.tcp.shared_memory import is_referenced
     from paramserver.rpc.tcp.sockets import is_local
     from paramserver.rpc.transfer_times import TransferAverages, TransferTimes
     from paramserver.rpc.wire.codec import pack, unpack

@@ -48,8 +48,8 @@ class LoopbackChannel:
     """A `paramserver.rpc.network.Channel` to a handler in the same process.
 
     A request's body is copied into a buffer from ``budget``, because the handler may keep it after
-    the request has ended. A message class can avoid this copy with `RequestMessage.lends_body`. If
-    the handler responds synchronously, the reply is delivered without waiting for the event loop.
+    the request has ended. A message class can avoid this copy with `RequestMessage.body_by_reference`.
+    If the handler responds synchronously, the reply is delivered without waiting for the event loop.
     """
 
     def __init__(self, me: Identity, handler: Handler, budget: ReceiveBudget) -> None:
@@ -87,9 +87,9 @@ class LoopbackChannel:
         if body:
             # Let requests to other peers go out first, so that they overlap with the work here.
             await asyncio.sleep(0)
-            if message.lends_body and len(body) == 1:
+            if message.body_by_reference and len(body) == 1:
                 buffer = UnpooledBody(byte_view(body[0]))
-                buffer.is_borrowed = True
+                buffer.by_reference = True
             else:
                 buffer = await self._copy(body, timeout)
         if self.closed:

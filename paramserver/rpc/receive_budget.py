@@ -39,7 +39,7 @@ Reading faster than the handlers work would only fill memory.
 class RequestBody(abc.ABC):
     """A request's body in one contiguous buffer, unless its message `accepts_pieces`."""
 
-    is_borrowed = False
+    by_reference = False
     """True if the body is in an array of its sender, where keeping it holds up nothing."""
 
     def __init__(self, view: memoryview) -> None:

@@ -144,9 +144,9 @@ class Request(Generic[M_co]):
         return self._sink if self._sink is not None else Discard(0)
 
     @property
-    def is_borrowed(self) -> bool:
+    def by_reference(self) -> bool:
         """True if the body is in an array of its sender, where keeping it holds up nothing."""
-        return isinstance(self._sink, RequestBody) and self._sink.is_borrowed
+        return isinstance(self._sink, RequestBody) and self._sink.by_reference
 
     def floats(self) -> list[Floats]:
         """Return the one or more pieces of the body as float32 arrays, without a copy."""

@@ -9,14 +9,14 @@ it. There is nothing to release, so a mistake can cost a copy, but cannot corrup
 - Optimizer state is updated in place. Its readers get views from `tracked_view`, and the next update
   moves to new arrays if such a view still exists.
 
-The rule extends to other processes on this host. The transport lends them arrays that are in
-`paramserver.rpc.tcp.arena`, and refers to each array for as long as its borrower does.
+The rule extends to other processes on this host. The transport passes the arrays that are in
+`paramserver.rpc.tcp.arena` by reference, and refers to each for as long as its receiver does.
 
 For example, a shard answers a pull with 16 MiB of weights, of which the socket takes 4 MiB at once. Two
 updates then replace these weights. Neither can get their memory from the pool, because the transport
 still has a view of it. The third update may, if the reply has been sent by then.
 
-The body of a request is not the shard's array: it is borrowed from the transport. See
+The body of a request is not the shard's array: it belongs to the transport. See
 `paramserver.shard.dense.sums.HeldBody`.
 """
 
@@ -40,7 +40,7 @@ From this size on, the C allocator may return a freed array's pages to the opera
 def allocate(size: int, shared: bool = False) -> Floats:
     """Return an uninitialized, aligned float32 array of ``size`` elements.
 
-    If ``shared`` is True, the transport can lend the array to other processes on this host.
+    If ``shared`` is True, the transport can pass the array by reference to processes on this host.
 
     Raises:
         OutOfMemory: The allocation failed.

@@ -304,7 +304,7 @@ class PushSums(RequestMessage[PushSumsReply]):
             `StageSums` with this token. The primary then need not send it there.
     """
 
-    lends_body = True
+    body_by_reference = True
 
     table: str
     worker: Name
@@ -340,7 +340,7 @@ class StageSums(RequestMessage[StageSumsReply]):
     ``token`` is different for each set of sums that a worker computes.
     """
 
-    lends_body = True
+    body_by_reference = True
 
     table: str
     worker: Name

@@ -612,7 +612,7 @@ class Shard:
                 f"{message.worker}, contains NaN or infinity"
             )
         # Only a body that takes up room in the transport may have to be copied out of it.
-        size = 0 if message.staged or request.is_borrowed else size_class(len(request.body))
+        size = 0 if message.staged or request.by_reference else size_class(len(request.body))
         body = HeldBody(self._bodies, size, request.keep().release)
         try:
             encoded = request.body if message.encoded else None

@@ -138,7 +138,7 @@ class ShardTable:
         """Return True if the gradients of a slice's steps are to be kept for its backup."""
         return self.replication is not None and self.replication.replays_steps(slice_)
 
-    def lends_state(self, slice_: Slice) -> bool:
+    def shares_state(self, slice_: Slice) -> bool:
         """Return True if a backup on this host may keep a slice's optimizer state without a copy.
 
         Each BSP step then writes the state to new arrays, which are in shared memory.

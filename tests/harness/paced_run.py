@@ -71,7 +71,7 @@ class Shards:
         undo: A step that a failover undoes once, right after its early replies.
     """
 
-    crosses_hosts = lends_sums = False
+    crosses_hosts = shares_sums = False
     router = SimpleNamespace(entry=SimpleNamespace(chain_version=1), unless=lambda _, work: work)
 
     undo: int | None = None

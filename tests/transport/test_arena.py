@@ -1,4 +1,4 @@
-"""Arrays in the arena are lent to local processes, and stay unchanged while those can read them."""
+"""Arrays in the arena are passed by reference, and stay unchanged while others can read them."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ import numpy as np
 import pytest
 
 from paramserver.base import POLL_INTERVAL, Floats
-from paramserver.rpc import ARENA, Channel, Handler, Request, Response, is_lent
+from paramserver.rpc import ARENA, Channel, Handler, Request, Response, is_referenced
 from paramserver.rpc.tcp import shared_memory
 from paramserver.rpc.tcp.arena import MIN_SHARED_SIZE, Arena
 from paramserver.rpc.tcp.shared_memory import ShmReader, ShmWriter
 from tests.harness.wire import Query, Reply, both_loops, connected, in_virtual_time, serving
 
-BORROWER = """
+RECEIVER = """
 import sys
 from paramserver.rpc.tcp.shared_memory import ShmReader
 reader = ShmReader.open(*map(int, sys.argv[1:]))
 print(flush=True)
 sys.stdin.read()
 """
-LENDER = """
+SENDER = """
 import sys
 from paramserver.rpc.tcp.shared_memory import ARENA, ShmWriter
 writer, array = ShmWriter(), ARENA.allocate(1 << 16)
-array[:], writer.may_lend, pieces = 7, True, [array.data.cast("B")]
-ref = writer.lend(pieces, ARENA.offsets(pieces))
+array[:], writer.has_arena, pieces = 7, True, [array.data.cast("B")]
+ref = writer.share(pieces, ARENA.offsets(pieces))
 print(writer.descriptor, ARENA.descriptor, ref.hex(), flush=True)
 sys.stdin.read()
 """
@@ -51,7 +51,7 @@ def filled(value: float) -> Floats:
 
 
 @asynccontextmanager
-async def lending(handler: Handler) -> AsyncIterator[Channel]:
+async def sharing(handler: Handler) -> AsyncIterator[Channel]:
     """Yield a connection whose ends have mapped each other's arena, and that sends to ``handler``."""
 
     def serve(request: Request[Query]) -> Response:
@@ -82,14 +82,14 @@ def test_pages_are_freed_with_the_last_view() -> None:
 
 
 @both_loops
-async def test_each_piece_is_lent_until_the_receiver_drops_it() -> None:
+async def test_each_piece_is_shared_until_the_receiver_drops_it() -> None:
     kept: list[Floats] = []
 
     def keep(request: Request[Query]) -> Response:
         kept.extend(request.retain_floats() or ())
         return Response(Reply("kept"))
 
-    async with lending(keep) as connection:
+    async with sharing(keep) as connection:
         first, second = filled(1), filled(2)
         await connection.request(Query("x"), [first[8:].data], timeout=30)
         await connection.request(Query("x"), [second.data], timeout=30)
@@ -97,7 +97,7 @@ async def test_each_piece_is_lent_until_the_receiver_drops_it() -> None:
         assert (kept[0][-1], kept[0].flags.writeable) == (3, False), "it is the same memory"
         del kept[0]
         await connection.request(Query("x"), timeout=30)
-        assert (is_lent(first), is_lent(second)) == (False, True)
+        assert (is_referenced(first), is_referenced(second)) == (False, True)
         kept.clear()
 
 
@@ -113,7 +113,7 @@ async def test_only_some_handlers_get_pieces(
         assert (np.concatenate(request.floats()) == np.concatenate(arrays)).all()
         return Response(Reply(str(len(request.floats()))), request_body)
 
-    async with lending(count) as connection:
+    async with sharing(count) as connection:
         request_body = [array.data for array in arrays]
         reply = await connection.request(Query("x"), request_body, timeout=30, into=[found.data])
     assert reply == Reply("2" if accepts_pieces else "1")
@@ -121,7 +121,7 @@ async def test_only_some_handlers_get_pieces(
 
 
 async def test_body_is_copied_if_no_loan_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with lending(lambda request: Response(Reply(str(request.is_borrowed)))) as connection:
+    async with sharing(lambda request: Response(Reply(str(request.by_reference)))) as connection:
         body = [filled(1).data]
         assert await connection.request(Query("x"), body, timeout=30) == Reply("True")
         monkeypatch.setattr(shared_memory, "MAX_PIECES", 0)
@@ -129,35 +129,35 @@ async def test_body_is_copied_if_no_loan_is_left(monkeypatch: pytest.MonkeyPatch
 
 
 @in_virtual_time
-async def test_loan_outlasts_its_connection_until_a_frozen_borrower_dies() -> None:
+async def test_loan_outlasts_its_connection_until_a_frozen_receiver_dies() -> None:
     writer, pieces = ShmWriter(), [filled(1).data]
-    with python(BORROWER, os.getpid(), writer.descriptor) as borrower:
+    with python(RECEIVER, os.getpid(), writer.descriptor) as receiver:
         try:
-            assert borrower.stdout is not None
-            assert borrower.stdout.readline()
-            borrower.send_signal(signal.SIGSTOP)
-            writer.may_lend, array = True, weakref.ref(pieces[0].obj)
-            assert writer.lend(pieces, ARENA.offsets(pieces))
+            assert receiver.stdout is not None
+            assert receiver.stdout.readline()
+            receiver.send_signal(signal.SIGSTOP)
+            writer.has_arena, array = True, weakref.ref(pieces[0].obj)
+            assert writer.share(pieces, ARENA.offsets(pieces))
             writer.close()
             del writer, pieces
             await asyncio.sleep(10 * POLL_INTERVAL)
             assert array() is not None
         finally:
-            borrower.kill()
+            receiver.kill()
     await asyncio.sleep(2 * POLL_INTERVAL)
     assert array() is None
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_borrowed_array_outlives_its_lender(killed: bool) -> None:
-    with python(LENDER) as lender:
-        assert lender.stdout is not None
-        segment, arena, ref = lender.stdout.readline().split()
-        reader = ShmReader.open(lender.pid, int(segment))
+def test_shared_array_outlives_its_sender(killed: bool) -> None:
+    with python(SENDER) as sender:
+        assert sender.stdout is not None
+        segment, arena, ref = sender.stdout.readline().split()
+        reader = ShmReader.open(sender.pid, int(segment))
         assert reader is not None
         assert reader.open_arena(int(arena))
         (array,) = reader.body(memoryview(bytes.fromhex(ref)), 1 << 20).retain_floats() or ()
         del reader
         if killed:
-            lender.kill()
+            sender.kill()
     assert (array == 7).all()

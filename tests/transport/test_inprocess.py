@@ -154,7 +154,7 @@ async def test_synchronous_response_takes_no_loop_iteration() -> None:
 
 @both_loops
 async def test_lent_body_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Query, "lends_body", True)
+    monkeypatch.setattr(Query, "body_by_reference", True)
     body = bytearray(b"abc")
 
     def check(request: Request[Query]) -> Response:

@@ -15,8 +15,8 @@ from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.tcp import connection as connections
 from paramserver.rpc.tcp.shared_memory import (
     BLOCK_SIZE,
-    MAX_LOANS,
     MAX_PROCESS_SIZE,
+    MAX_REFERENCES,
     MAX_RETAINED_SIZE,
     SharedBody,
     ShmReader,
@@ -89,8 +89,8 @@ def test_invalid_reference_is_rejected() -> None:
     assert place is not None
     with pytest.raises(BadMessage, match="reference: 100000 bytes"):
         shm_reader.body(memoryview(place), LARGE - 1)
-    unused, too_long, beyond = (1 << 19, 0, LARGE), (MAX_LOANS, 0, 1 << 21), (1 << 40, 0, 1)
-    for wrong in (unused, too_long, beyond, (0, 0, 1), (MAX_LOANS, 0), ()):
+    unused, too_long, beyond = (1 << 19, 0, LARGE), (MAX_REFERENCES, 0, 1 << 21), (1 << 40, 0, 1)
+    for wrong in (unused, too_long, beyond, (0, 0, 1), (MAX_REFERENCES, 0), ()):
         with pytest.raises(BadMessage):
             shm_reader.body(memoryview(struct.pack(f"<{len(wrong)}Q", *wrong)), 1 << 30)
 

@@ -2,9 +2,9 @@
 
 A process has one arena: a sparse memfd that is as large as the machine's memory, of which only the
 allocated arrays have pages. If a frame's body is in the arena, `paramserver.rpc.tcp.shared_memory`
-lends it to the receiver instead of copying it. A loan keeps a reference to the array until the receiver
-has released it, or has died. So one rule covers readers in this process and in others: an array must
-not be overwritten while anybody else refers to it.
+passes it by reference instead of copying it. The sender then refers to the array until the receiver has
+released it, or has died. So one rule covers readers in this process and in others: an array must not be
+overwritten while anybody else refers to it.
 
 The memory outlives this process for as long as a receiver has it mapped.
 """
@@ -84,7 +84,7 @@ class Arena:
         else:
             unused.remove(start)
         array: Floats = np.frombuffer(self._memory, np.float32, size, start)
-        # Nothing is freed at exit, because a backup may go on using what it has borrowed.
+        # Nothing is freed at exit, because a backup may go on using the arrays that it refers to.
         weakref.finalize(array, self._free, start, length).atexit = False
         return array
 

@@ -272,7 +272,7 @@ class Connection(FrameStream):
     def _enable_shm(self, opened: MemoryOpened) -> None:
         if self._sender is not None and self._shm_writer is not None:
             self._sender.shm_writer = self._shm_writer
-            self._shm_writer.may_lend = opened.arena or None
+            self._shm_writer.has_arena = opened.arena or None
 
     def _resolve_shared_body(self, frame: Frame) -> Frame:
         """Return ``frame`` with its shared memory reference replaced by the actual body.
@@ -327,7 +327,7 @@ class Connection(FrameStream):
 
     def _receive(self, frame: Frame) -> None:
         header = frame.header
-        if self._shm_writer is not None and self._shm_writer.loans:
+        if self._shm_writer is not None and self._shm_writer.references:
             self._shm_writer.reclaim()  # before a reply lets the requester reuse its array
         if header.flags & _SHARED_BODY:
             frame = self._resolve_shared_body(frame)

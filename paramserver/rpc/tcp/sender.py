@@ -106,10 +106,10 @@ class Sender:
             if length > MAX_INLINE_BODY and (writer := self.shm_writer) is not None:
                 can_read = len(pieces) == 1 or getattr(message, "accepts_pieces", True)
                 offsets = ARENA.offsets(pieces) if can_read else []
-                if offsets and writer.may_lend is None:
-                    writer.may_lend = False
+                if offsets and writer.has_arena is None:
+                    writer.has_arena = False
                     self.write(OfferMemory(ARENA.descriptor, arena=True), 0, 0, 0, (), limits, None)
-                ref = writer.lend(pieces, offsets) or writer.put(pieces, length)
+                ref = writer.share(pieces, offsets) or writer.put(pieces, length)
                 if ref is not None:
                     flags |= _SHARED_BODY
                     pieces, length = [memoryview(ref)], len(ref)

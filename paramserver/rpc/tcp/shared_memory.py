@@ -5,13 +5,14 @@ through ``/proc/PID/fd/FD``. A frame then carries only the body's offset and len
 reads the body in place and marks it free. Bodies go through the socket if the segment is full, or
 if the receiver cannot open it, as from another container.
 
-A body whose pieces are all in `paramserver.rpc.tcp.arena` is *lent* instead of copied.
-Each loan has a flag at the start of the segment, and the sender refers to the piece until the receiver
-has cleared that flag. Neither a timeout nor a closed connection ends a loan, because a receiver that is
-merely frozen would go on reading when it wakes up. The only other way to end it is that the receiver
-unmaps the segment, at the latest by dying. The sender sees that from a lock that the mapping holds.
+A body whose pieces are all in `paramserver.rpc.tcp.arena` is passed by reference instead of copied.
+Each reference has a flag at the start of the segment, and the sender keeps the piece until the receiver
+has cleared that flag. Neither a timeout nor a closed connection releases a piece, because a receiver
+that is merely frozen would go on reading when it wakes up. The only other way to release it is that the
+receiver unmaps the segment, at the latest by dying. The sender sees that from a lock that the mapping
+holds.
 
-For example, a primary lends a slice's weights and Adam state to its backup, which keeps them as its
+For example, a primary shares a slice's weights and Adam state with its backup, which keeps them as its
 replica. The next step writes other arrays. When the backup has those, it drops the earlier state, and
 the primary's pool gets that memory back. If the primary dies, the backup's mapping keeps the pages.
 
@@ -54,17 +55,17 @@ BLOCK_SIZE = 128
 
 The header's first byte is 1 while the body is in use. The receiver sets it to 0 to free the body.
 """
-MAX_LOANS = 4096
-"""The number of pieces that one connection can have on loan. Further bodies are copied."""
+MAX_REFERENCES = 4096
+"""The number of pieces that one connection can share at a time. Further bodies are copied."""
 MAX_PIECES = 2048
-"""The number of pieces in one lent body, which keeps its reference small."""
+"""The number of pieces in a body that is passed by reference, which keeps that reference small."""
 
 _SHM_REF = struct.Struct("<QQQ")
 """One piece of a body: the position of its flag in the segment, its offset and its length."""
 MAX_REF_SIZE = _SHM_REF.size * MAX_PIECES
 
-_LENDERS: set[ShmWriter] = set()
-"""Keeps the writers that have lent memory alive, and with them that memory."""
+_SHARING_WRITERS: set[ShmWriter] = set()
+"""Keeps the writers alive whose memory a receiver may refer to, and with them that memory."""
 
 
 class ShmWriter:
@@ -73,8 +74,8 @@ class ShmWriter:
     Pages are allocated on demand, and kept until the writer is closed.
 
     Attributes:
-        may_lend: True once the receiver has mapped the arena; None until it has been asked to.
-        loans: The offset in the arena and the memory of each piece on loan, by its flag's position.
+        has_arena: True once the receiver has mapped the arena; None until it has been asked to.
+        references: The offset in the arena and the memory of each shared piece, by its flag's position.
     """
 
     total_allocated: ClassVar[int] = 0
@@ -84,36 +85,36 @@ class ShmWriter:
         """Create the segment; raise OSError if the system cannot provide it."""
         self._held: list[tuple[int, int]] = []
         self._allocated = 0
-        self.may_lend: bool | None = None
-        self.loans: dict[int, tuple[int, memoryview]] = {}
-        self.descriptor, self._mapping = create_memfd("paramserver", MAX_LOANS + size)
+        self.has_arena: bool | None = None
+        self.references: dict[int, tuple[int, memoryview]] = {}
+        self.descriptor, self._mapping = create_memfd("paramserver", MAX_REFERENCES + size)
         self._memory = memoryview(self._mapping)
 
     def __del__(self) -> None:
-        if not self.loans:  # or the process is exiting
+        if not self.references:  # or the process is exiting
             self.close()
 
-    def lend(self, pieces: Sequence[memoryview], offsets: Sequence[int]) -> bytes | None:
-        """Lend a body whose ``pieces`` are at ``offsets`` in the arena, and return its reference.
+    def share(self, pieces: Sequence[memoryview], offsets: Sequence[int]) -> bytes | None:
+        """Share a body whose ``pieces`` are at ``offsets`` in the arena, and return its reference.
 
-        The result is None if there are no offsets, or if the receiver cannot borrow the body.
+        The result is None if there are no offsets, or if the receiver cannot read the body in place.
         """
-        room = min(MAX_LOANS - len(self.loans), MAX_PIECES)
-        if not self.may_lend or not 0 < len(offsets) <= room or not self._allocate(MAX_LOANS):
+        room = min(MAX_REFERENCES - len(self.references), MAX_PIECES)
+        if not self.has_arena or not 0 < len(offsets) <= room or not self._allocate(MAX_REFERENCES):
             return None
-        _LENDERS.add(self)
+        _SHARING_WRITERS.add(self)
         ref = b""
         for piece, offset in zip(pieces, offsets, strict=True):
-            flag = self._mapping.find(b"\0", 0, MAX_LOANS)
-            self._memory[flag], self.loans[flag] = 1, (offset, piece)
+            flag = self._mapping.find(b"\0", 0, MAX_REFERENCES)
+            self._memory[flag], self.references[flag] = 1, (offset, piece)
             ref += _SHM_REF.pack(flag, offset, len(piece))
         return ref
 
     def reclaim(self) -> None:
         """Drop the references to the pieces that the receiver has released."""
         memory = self._memory
-        for flag in [flag for flag in self.loans if not memory[flag]]:
-            del self.loans[flag]
+        for flag in [flag for flag in self.references if not memory[flag]]:
+            del self.references[flag]
 
     def put(self, pieces: Sequence[memoryview], length: int) -> bytes | None:
         """Copy a body of ``length`` bytes into the segment, and return the reference to send instead.
@@ -123,7 +124,7 @@ class ShmWriter:
         memory = self._memory
         held = self._held = [span for span in self._held if memory[span[0]]]
         needed = BLOCK_SIZE + -(-length // BLOCK_SIZE) * BLOCK_SIZE
-        start, before = MAX_LOANS, 0  # first fit: the gap, and the number of bodies before it
+        start, before = MAX_REFERENCES, 0  # first fit: the gap, and the number of bodies before it
         for first, end in held:
             if first - start >= needed:
                 break
@@ -157,26 +158,28 @@ class ShmWriter:
         return True
 
     def close(self) -> None:
-        """Close the descriptor once all loans have ended; the memory remains while it is mapped."""
-        if self.loans:
+        """Close the descriptor once all pieces are released; the memory remains while it is mapped."""
+        if self.references:
             self.reclaim()
             with contextlib.suppress(OSError):  # the receiver still has the segment mapped
                 fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                self.loans.clear()
-        if self.loans:
+                self.references.clear()
+        if self.references:
             asyncio.get_running_loop().call_later(POLL_INTERVAL, self.close)
         elif self.descriptor >= 0:
-            _LENDERS.discard(self)
+            _SHARING_WRITERS.discard(self)
             os.close(self.descriptor)
             self.descriptor = -1
             ShmWriter.total_allocated -= self._allocated
 
 
-def is_lent(array: Floats) -> bool:
+def is_referenced(array: Floats) -> bool:
     """Return True if another process may still read any part of ``array``."""
-    lent = [offset for writer in [*_LENDERS] for offset, _ in [*writer.loans.values()]]
-    starts = ARENA.offsets([array.data]) if lent else []
-    return any(0 <= offset - start < array.nbytes for start in starts for offset in lent)
+    shared = [
+        offset for writer in [*_SHARING_WRITERS] for offset, _ in [*writer.references.values()]
+    ]
+    starts = ARENA.offsets([array.data]) if shared else []
+    return any(0 <= offset - start < array.nbytes for start in starts for offset in shared)
 
 
 class _Piece:
@@ -206,8 +209,8 @@ class _Piece:
 class SharedBody(RequestBody):
     """A body in the sender's shared memory. If it has several pieces, its ``view`` is empty."""
 
-    def __init__(self, pieces: Sequence[_Piece], *, is_borrowed: bool) -> None:
-        self._pieces, self.is_borrowed = pieces, is_borrowed
+    def __init__(self, pieces: Sequence[_Piece], *, by_reference: bool) -> None:
+        self._pieces, self.by_reference = pieces, by_reference
         self.views = [piece.view for piece in pieces]
         self.view = self.views[0] if len(pieces) == 1 else EMPTY_BODY
 
@@ -217,7 +220,7 @@ class SharedBody(RequestBody):
         Returns None if a body in the segment exceeds `MAX_RETAINED_SIZE`, because keeping it would
         block too much of that segment.
         """
-        if not self.is_borrowed and len(self.view) > MAX_RETAINED_SIZE:
+        if not self.by_reference and len(self.view) > MAX_RETAINED_SIZE:
             return None
         return [*map(np.asarray, self._pieces)]
 
@@ -272,11 +275,11 @@ class ShmReader:
             raise BadMessage(f"a shared memory reference cannot have {len(ref)} bytes")
         pieces, segment = [], self._segment
         for flag, start, length in _SHM_REF.iter_unpack(ref):
-            view = (self._arena if flag < MAX_LOANS else segment)[start : start + length]
+            view = (self._arena if flag < MAX_REFERENCES else segment)[start : start + length]
             max_size -= length
             if max_size < 0 or len(view) < length or flag >= len(segment) or not segment[flag]:
                 raise BadMessage(
                     f"invalid shared memory reference: {length} bytes at offset {start}"
                 )
             pieces.append(_Piece(view, segment, flag))
-        return SharedBody(pieces, is_borrowed=flag < MAX_LOANS)
+        return SharedBody(pieces, by_reference=flag < MAX_REFERENCES)

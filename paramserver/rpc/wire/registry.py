@@ -49,7 +49,7 @@ class RequestMessage(Generic[A_co]):
     validation at run time. Any request may also get an error reply.
     """
 
-    lends_body = False
+    body_by_reference = False
     """True if a handler in the same process may use the sender's body without copying it.
 
     The sender must then leave the body unchanged for as long as the handler may refer to it, even

@@ -66,7 +66,7 @@ class DenseWeights(Payload):
         self._states = {
             s: tuple([table.buffers.empty(s.size) for _ in s.state])
             for s in slices
-            if s.is_state_shared or table.lends_state(s)
+            if s.is_state_shared or table.shares_state(s)
         }
         self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
         self._kept = {s: table.gradients.empty(s.size) for s in slices if table.replays_steps(s)}

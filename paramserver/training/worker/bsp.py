@@ -45,7 +45,7 @@ from paramserver.base import MIN_RETRY_DELAY, Floats, Span, aligned, cancel_and_
 from paramserver.client import PartialSum
 from paramserver.config import OVERFLOW_LOSS, Rows, Window, add_blocks, children, subtrees
 from paramserver.errors import NonFinite, ParamserverError, StepNotOpen
-from paramserver.rpc import ARENA, is_lent
+from paramserver.rpc import ARENA, is_referenced
 from paramserver.scheduler.messages import (
     AssignedWindow,
     Calibrate,
@@ -569,15 +569,17 @@ class BspTrainer(Trainer):
     def _acquire(self) -> Floats:
         if self._free_buffers:
             return self._free_buffers.pop()
-        return (ARENA.allocate if self.table.lends_sums else aligned)(self.spec.table.size)
+        return (ARENA.allocate if self.table.shares_sums else aligned)(self.spec.table.size)
 
     async def _recycle_sums(self) -> None:
         """Free the buffers of the previous step's sums for reuse.
 
         If a push was abandoned, it may still read those buffers, so they are dropped instead. The same
-        holds if a shard has borrowed one, and froze before the push went to its successor.
+        holds if a shard still refers to one, and froze before the push went to its successor.
         """
-        if self._buffers_in_flight or any(is_lent(item.values) for item in self._sums.values()):
+        if self._buffers_in_flight or any(
+            is_referenced(item.values) for item in self._sums.values()
+        ):
             await self._release_buffers()
         self._free_buffers += [item.values for item in self._sums.values()]
         self._sums.clear()

@@ -57,7 +57,7 @@ class WorkerTable(TableClient):
         )
 
     @property
-    def lends_sums(self) -> bool:
+    def shares_sums(self) -> bool:
         """True if other peers on this host may read the worker's pushes in its own arrays."""
         spec, members = self._spec, self.router.source.view.map.members
         has_neighbors = any(one.host == self._host and one.id != self.me for one in members)

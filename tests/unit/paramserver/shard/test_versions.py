@@ -27,7 +27,7 @@ def test_weights_of_a_reply_are_unchanged_until_it_is_sent_and_are_then_reused()
     assert {slice_.weights.array.ctypes.data for slice_ in shard.slices} == addresses
 
 
-def test_optimizer_state_is_copied_only_while_a_view_of_it_is_lent() -> None:
+def test_optimizer_state_is_copied_only_while_a_view_of_it_exists() -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0))
     shard.finish(shard.push(A, 0, 1.0, 0))
     (slice_, *_) = shard.slices
