@@ -38,6 +38,10 @@ MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
 """Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
 more seconds, and they would finish faster by this factor.
 """
+COLD_STEPS, MIN_COLD_TAKEOVER_SECONDS = 3, 3.0
+"""An attempt's first steps take several times as long, and its transfers are not measured yet. Between
+hosts, where those take much of a step, a takeover then needs this many seconds instead.
+"""
 
 
 @dataclass(slots=True)
@@ -296,6 +300,9 @@ class BspSteps:
             if not other.is_doubtful and (other.step >= worker.step or other.id not in item.ranges)
         ]
         if not count or not waiting:
+            return False
+        is_cold = worker.step - self.first < COLD_STEPS and remaining < MIN_COLD_TAKEOVER_SECONDS
+        if is_cold and any(other.host != worker.host for other in waiting):
             return False
         examples = item.window.stride / item.window.microbatches
         shares = balance(measured_speeds(waiting), count, examples)

@@ -30,6 +30,7 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_shares,
     suggest_microbatches,
 )
+from paramserver.scheduler.dispatch.step import COLD_STEPS
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
@@ -38,8 +39,6 @@ MAX_INTERVAL, INTERVAL_FRACTION = 5.0, 0.1
 """Reviews are this many seconds apart at most, and otherwise this fraction of the training time. So a
 new run adapts quickly, and one that has trained for a while ignores a short disturbance.
 """
-COLD_STEPS = 3
-"""Shares are not reviewed until the attempt has trained this many steps."""
 MIN_OVERLOAD, FULL_OVERLOAD, MIN_REVIEWS = 0.05, 0.15, 3
 """A worker is overloaded if it delays a step by the first fraction. A delay of the second fraction must
 last for `MIN_REVIEWS` reviews, and a smaller one for proportionally more. A review that finds the

@@ -118,6 +118,14 @@ def test_waiting_worker_takes_over_only_for_a_large_gain(
     assert stragglers(run, 1.0) == {}, "being slow is not a fault"
 
 
+@pytest.mark.parametrize(("remaining", "taken"), [(2.0, False), (4.0, True)])
+def test_first_step_on_another_host_may_be_slow(remaining: float, taken: bool) -> None:
+    run = run_that_waits_for_b()
+    run.workers.active[B].host = "elsewhere"
+    computes(run, B, remaining, 1.0)
+    assert microbatches_of(run, B) == ([] if taken else [2, 3])
+
+
 def test_busy_worker_takes_nothing_over() -> None:
     run = run_that_waits_for_b()
     computes(run, A, 0.1, 1.0)
