@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import accelerate
 import torch
@@ -37,9 +37,7 @@ from nodes.frameworks.worker import current_group, host_first
 from paramserver.errors import UserError
 
 _END = object()
-_IN_LOOP = (
-    "in the body of a `for` loop over a prepared loader, or use the loop of paramserver.torch"
-)
+_IN_LOOP = "in the body of a `for` loop over a prepared loader, or use paramserver.torch's loop"
 _set_up = contextlib.ExitStack()
 """Holds back the other workers of this machine until the first one has set up its training."""
 
@@ -122,9 +120,10 @@ class Accelerator(accelerate.Accelerator):
         self._microbatches, self._loaded = microbatches, ""
         self._run: TorchRun | None = None
         self._objects: list[Any] = []
-        self._checked: set[tuple[str, int]] = set()
+        self._checked: set[str] = set()
         self._parts: Iterator[Any] | None = None  # the step's microbatches, until `backward`
-        self._next, self._batches = _END, 0
+        self._loop: FlatLoop | None = None
+        self._next, self._batches = _END, 1
         self._tracking: Callable[[], None] | None = None
         self.register_load_state_pre_hook(self._note_loaded)
         _is_first()
@@ -139,10 +138,8 @@ class Accelerator(accelerate.Accelerator):
             _set_up.close()
             batches, scalers = self.gradient_accumulation_steps, [self.scaler] * bool(self.scaler)
             microbatches = batches if batches > 1 else self._microbatches
-            self._objects, self._run = (
-                objects,
-                prepare(*objects, *scalers, microbatches=microbatches),
-            )
+            self._objects = objects
+            self._run = prepare(*objects, *scalers, microbatches=microbatches)
             if (first := self._run._phase.setdefault("loaded", self._loaded)) != self._loaded:
                 raise UserError(
                     f"this worker has loaded the state {self._loaded!r}, but the run began with "
@@ -167,7 +164,7 @@ class Accelerator(accelerate.Accelerator):
     @contextlib.contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
         """Mark the loop as one whose steps have ``gradient_accumulation_steps`` batches."""
-        if self._batches != self.gradient_accumulation_steps:
+        if self._loop is None or self._batches != self.gradient_accumulation_steps:
             raise UserError(f"call accelerator.accumulate() {_IN_LOOP}")
         yield
 
@@ -196,37 +193,31 @@ class Accelerator(accelerate.Accelerator):
         self._next = next(parts, _END)
         self.sync_gradients = self._next is _END
         if self.sync_gradients:
-            last = self.batch.outputs[-1]
-            loss.data.fill_(self.batch.metrics["loss"] * divisor if last is None else last)
+            # In DiLoCo, only the metrics are the same in all workers.
+            is_last = self._batches > 1 and run._rounds is None
+            loss.data.fill_(self.batch.outputs[-1] if is_last else self.batch.loss * divisor)
 
-    def _train(self, loader: _Loader, loop: FlatLoop, frame: FrameType) -> Iterator[Any]:
+    def _train(self, loader: _Loader, loop: FlatLoop) -> Iterator[Any]:
         """Yield this worker's microbatches in one pass over a loader."""
         batches = self.gradient_accumulation_steps if loop.accumulates else 1
-        if batches > 1 and (
-            loader._skipped % batches or not self.gradient_state.sync_with_dataloader
-        ):
-            raise UserError(
-                "keep sync_with_dataloader=True, and skip only the batches of whole steps"
-            )
+        start, rest = divmod(loader._skipped, batches)
+        if rest or (batches > 1 and not self.gradient_state.sync_with_dataloader):
+            raise UserError("keep sync_with_dataloader=True, and skip only whole steps")
         counters = [(index_of(one), index_of(one).value) for one in _enumerations()]
-        if (place := (loop.filename, loop.statement.lineno)) not in self._checked:
-            loop.check(functools.partial(_is_gated, frame), indexed=bool(counters), batches=batches)
+        if (place := f"{Path(loop.filename).name}:{loop.statement.lineno}") not in self._checked:
+            loop.check(_is_gated, indexed=bool(counters), batches=batches)
             self._checked.add(place)
-        run, prepared, start = self.run, loader._prepared, loader._skipped // batches
-        script, passes = run._script, run._phase.setdefault("passes", {})
-        prepared.set_epoch(
-            epoch := passes.get(loader._number, 0) if loader._epoch is None else loader._epoch
-        )
-        loader._epoch, is_counted, self._batches = None, script.was_saved_in_loop, batches
-        run._splits_batches = batches == 1  # a mean over tokens could not be formed for each batch
-        if not script.is_catching_up:
-            passes[loader._number] = epoch
+        run, script, self._batches, self._loop = self.run, self.run._script, batches, loop
+        run._splits_batches = batches == 1  # each batch's mean over tokens needs the whole batch
+        # The passes are counted in the run's state, because a joining worker skips some.
+        passes, is_new = run._phase.setdefault("passes", {}), script.was_saved_in_loop
+        epoch = passes.get(loader._number, 0) if loader._epoch is None else loader._epoch
+        loader._prepared.set_epoch(epoch)
+        loader._epoch = None
         try:
-            for self.batch in run.steps(prepared.base_dataloader, accumulate=batches, start=start):
+            for self.batch in run.steps(loader.base_dataloader, accumulate=batches, start=start):
                 index = (script.loops[-1].index - start) * batches + len(self.batch.sizes) - 1
-                parts = self.batch.microbatches(
-                    f"{Path(place[0]).name}:{place[1]}", never_empty=True
-                )
+                parts = self.batch.microbatches(place, never_empty=True)
                 self._next = next(parts)
                 while self._next is not _END:
                     # The rest of the previous iteration has run with this microbatch already open.
@@ -239,8 +230,9 @@ class Accelerator(accelerate.Accelerator):
                     if self._parts is not None:
                         raise UserError(f"call accelerator.backward() for every batch, {_IN_LOOP}")
         finally:
-            self._parts, self._next, self._batches, self.sync_gradients = None, _END, 0, True
-        if is_counted and not script.is_catching_up:
+            if self._loop is loop:  # the script may have kept an iterator until a later pass
+                self._parts, self._loop, self.sync_gradients = None, None, True
+        if is_new and not script.is_catching_up:
             passes[loader._number] = epoch + 1
 
     def clip_grad_norm_(self, *arguments: Any, **options: Any) -> Any:
@@ -255,6 +247,23 @@ class Accelerator(accelerate.Accelerator):
     print = _once_per_step(accelerate.Accelerator.print)
 
     # Working together
+
+    def gather(self, tensor: Any) -> Any:
+        """Return ``tensor``, since every worker has all results. A part of a batch is refused."""
+        self._refuse_microbatch("gather")
+        return super().gather(tensor)
+
+    def reduce(self, *arguments: Any, **options: Any) -> Any:
+        """Return the tensor, as `gather` does."""
+        self._refuse_microbatch("reduce")
+        return super().reduce(*arguments, **options)
+
+    def _refuse_microbatch(self, method: str) -> None:
+        if self._parts is not None and self._batches == 1 and self._microbatches != 1:
+            raise UserError(
+                f"before backward(), accelerator.{method}() would get only a part of the batch: call "
+                "it afterward, or keep the batches whole with gradient_accumulation_steps"
+            )
 
     def _exchange(self, label: str, value: Any = None) -> list[Any]:
         """Return every worker's ``value``. Before the training, the workers have taken turns anyway."""
@@ -326,9 +335,7 @@ class Accelerator(accelerate.Accelerator):
     def save_model(self, model: Any, save_directory: Any, *arguments: Any, **options: Any) -> None:
         """Save a model's weights in the main worker."""
         save = super().save_model
-        self._write(
-            "save_model", save_directory, lambda new: save(model, new, *arguments, **options)
-        )
+        self._write("save_model", save_directory, lambda to: save(model, to, *arguments, **options))
 
     @_once_per_step
     def save_state(self, output_dir: Any = None, *arguments: Any, **options: Any) -> Path:
@@ -339,9 +346,7 @@ class Accelerator(accelerate.Accelerator):
             return Path(output_dir or self.project_dir)
         if is_numbered:
             parent = Path(self.project_dir, "checkpoints")
-            if only_main_comes_to(
-                sys._getframe()
-            ):  # then an earlier main worker has done the counting
+            if only_main_comes_to(sys._getframe()):  # an earlier main worker may have counted
                 number = max([number, *(one + 1 for one in _checkpoints(parent))])
             output_dir = parent / f"checkpoint_{number}"
         project.automatic_checkpoint_naming = False
@@ -366,7 +371,7 @@ class Accelerator(accelerate.Accelerator):
 
         if self._run is not None and not only_main_comes_to(sys._getframe()):
             self._run._require_whole_step(f"accelerator.{label}()")
-            if not self._run._script.is_catching_up:
+            if not self._run._script.is_catching_up:  # else the run has written these files
                 files.in_main_worker(self._run._script, f"accelerator.{label}()", work)
         elif self.is_main_process:
             work()
@@ -396,12 +401,10 @@ class _Loader:
 
     def __iter__(self) -> Iterator[Any]:
         frame = sys._getframe(1)
-        while (
-            frame.f_code.co_flags & inspect.CO_GENERATOR and not find_loop(frame) and frame.f_back
-        ):
-            frame = frame.f_back  # past a progress bar
-        if loop := find_loop(frame):
-            yield from self._owner._train(self, loop, frame)
+        while not (loop := find_loop(frame)) and frame.f_code.co_flags & inspect.CO_GENERATOR:
+            frame = cast(FrameType, frame.f_back)  # past a progress bar
+        if loop:
+            yield from self._owner._train(self, loop)
         else:
             yield from islice(self._prepared, self._skipped, None)
 
@@ -410,12 +413,10 @@ class _Loader:
         self._epoch = epoch
         self._prepared.set_epoch(epoch)
 
-    def _place(self, microbatch: Any) -> Any:
+    def _place(self, batch: Any) -> Any:
         # The loader that accelerate makes for a stream has no device of its own.
         device = getattr(self._prepared, "device", self._owner.device)
-        return (
-            send_to_device(microbatch, device, self._owner.non_blocking) if device else microbatch
-        )
+        return send_to_device(batch, device, self._owner.non_blocking) if device else batch
 
 
 def _enumerations() -> list[Any]:
@@ -429,11 +430,8 @@ def _enumerations() -> list[Any]:
     )
 
 
-def _is_gated(frame: FrameType, name: str) -> bool:
+def _is_gated(value: object) -> bool:
     """Return True if an object waits for ``sync_gradients`` by itself, or only shows the progress."""
-    first, *rest = name.split(".")
-    value = frame.f_locals.get(first, frame.f_globals.get(first))
-    value = functools.reduce(lambda owner, key: getattr(owner, key, None), rest, value)
     if isinstance(value, AcceleratedScheduler):
         return bool(value.step_with_optimizer)
     is_bar = any(cls.__name__ == "tqdm" for cls in type(value).__mro__)

@@ -10,10 +10,12 @@ therefore reads the script's source. It does not follow calls of functions.
 from __future__ import annotations
 
 import ast
+import builtins
 import functools
 import linecache
 import re
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -21,7 +23,8 @@ from paramserver.errors import UserError
 
 _GUARD = "under `if accelerator.sync_gradients:`, after backward()"
 _MESSAGES = ("print", "debug", "info", "warning")
-_REPEATABLE = (*_MESSAGES, "train", "empty_cache", "synchronize")
+_REPEATABLE = (*_MESSAGES, "train", "parameters", "empty_cache", "synchronize")
+_PURE_MODULES = ("torch", "numpy", "math", "os", "time")
 _BLOCKS = (ast.stmt, ast.ExceptHandler, ast.match_case)
 
 
@@ -60,36 +63,43 @@ def find_loop(frame: FrameType) -> FlatLoop | None:
     if not (isinstance(loop, ast.For) and _calls(loop, "backward")):
         return None
     scopes = [one for one in outer if isinstance(one, ast.Module | ast.FunctionDef)]
-    return FlatLoop(loop, scopes[-1], filename)
+    return FlatLoop(loop, scopes[-1], filename, frame)
 
 
 class FlatLoop(NamedTuple):
-    """A ``for`` statement that calls ``backward``, with its function or module."""
+    """A ``for`` statement that calls ``backward``, with its function or module, and its frame."""
 
     statement: ast.For
     scope: ast.AST
     filename: str
+    frame: FrameType
 
     @property
     def accumulates(self) -> bool:
         """True if the loop calls ``accumulate``."""
         return _calls(self.statement, "accumulate")
 
-    def check(self, is_gated: Callable[[str], bool], *, indexed: bool, batches: int) -> None:
+    def value_of(self, expression: str) -> object:
+        """Return the value of a dotted name, such as "self.optimizer", or None."""
+        first, *rest = expression.split(".")
+        value = self.frame.f_locals.get(first, self.frame.f_globals.get(first))
+        return functools.reduce(lambda owner, key: getattr(owner, key, None), rest, value)
+
+    def check(self, is_gated: Callable[[object], bool], *, indexed: bool, batches: int) -> None:
         """Refuse whatever would depend on this worker's share of the microbatches.
 
         Args:
-            is_gated: Tells by an object's dotted name whether any iteration may call its methods, as
-                it may call those of a prepared optimizer.
+            is_gated: Tells whether any iteration may call an object's methods, as it may call those
+                of a prepared optimizer.
             indexed: True if the loop's first variable is the index of an ``enumerate``.
             batches: The number of batches in a step.
 
         Raises:
             UserError: The message lists all such lines, with what to change.
         """
-        loop, targets = self.statement, _names([self.statement.target], ast.Store)
+        loop = self.statement
         index = _names(getattr(loop.target, "elts", [])[:1], ast.Store) if indexed else set()
-        body = _Body(is_gated, batches, index, own=targets - index)
+        body = _Body(self, is_gated, batches, index)
         body.visit(loop.body, _Context())
         for node in _statements(self.scope):
             if node.lineno > (loop.end_lineno or 0):
@@ -126,10 +136,12 @@ class _Body:
     """
 
     def __init__(
-        self, is_gated: Callable[[str], bool], batches: int, index: set[str], own: set[str]
+        self, loop: FlatLoop, is_gated: Callable[[object], bool], batches: int, index: set[str]
     ) -> None:
-        self._is_gated, self._batches, self._index, self.own = is_gated, batches, index, own
-        self._assigned = own | index  # the variables that any iteration may have set so far
+        self._loop, self._is_gated, self._batches, self._index = loop, is_gated, batches, index
+        # These are the variables that any iteration may have set so far.
+        self._assigned = _names([loop.statement.target], ast.Store)
+        self.own = self._assigned - index
         self._inherited: set[str] = set()  # those that it has read before that
         self._is_after = False  # whether it has called backward()
         self.problems: dict[int, str] = {}
@@ -150,6 +162,10 @@ class _Body:
             if not context.is_guarded:
                 self._inherited |= reads - self._assigned
                 self._check_repeatable(node, reads, stores, context)
+            if (
+                node.lineno in self.problems
+            ):  # once that line has changed, its variables are the step's
+                stores = set()
             self._track(node, reads, stores, context)
             if isinstance(node, ast.If):
                 inner = context._replace(tested=context.tested | reads)
@@ -180,16 +196,24 @@ class _Body:
         is_after, is_update = self._is_after, isinstance(node, ast.AugAssign)
         if carried := stores if is_after and is_update else stores & self._inherited:
             self._refuse(node, f"change `{min(carried)}` {_GUARD}")
-        if self._batches > 1 and (index := reads & self._index):
+        heads = _head(node)
+        if isinstance(node, ast.If) and _is_guard(node.test):  # what follows the flag is guarded
+            heads = list(
+                takewhile(lambda one: not _is_guard(one), getattr(node.test, "values", ()))
+            )
+        elif self._batches > 1 and (index := reads & self._index):
             self._refuse(node, f"read `{min(index)}` {_GUARD}")
-        for member in (one for part in _head(node) for one in ast.walk(part)):
-            if isinstance(member, ast.Attribute | ast.Subscript) and isinstance(
-                member.ctx, ast.Store
-            ):
-                name = ast.unparse(member)
-                lasts = is_update or reads & self.own or ast.unparse(node).count(name) > 1
-                if is_after or (lasts and _root(name) not in self.own):
-                    self._refuse(node, f"change `{name}` {_GUARD}")
+        for part in (one for head in heads for one in ast.walk(head)):
+            match part:
+                case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
+                    name = ast.unparse(part)
+                    lasts = is_update or reads & self.own or ast.unparse(node).count(name) > 1
+                    if is_after or (lasts and _root(name) not in self.own):
+                        self._refuse(node, f"change `{name}` {_GUARD}")
+                case ast.Call(ast.Name("next"), [ast.Name() | ast.Attribute(), *_]):
+                    self._refuse(node, "take all data from the loop's own loader, not from next()")
+                case ast.Call(called) if self._may_keep_state(ast.unparse(called), node):
+                    self._refuse(node, f"call {ast.unparse(called)}() {_GUARD}")
         match node:
             case ast.Break() | ast.Continue() if context.is_nested:
                 pass
@@ -201,18 +225,31 @@ class _Body:
             case ast.Expr(ast.Call(function)) if self._lasts(ast.unparse(function), reads):
                 self._refuse(node, f"call {ast.unparse(function)}() {_GUARD}")
 
+    def _may_keep_state(self, function: str, node: Any) -> bool:
+        """Return True for a call within an expression that may count how often it is made."""
+        value_of, (owner, _, name), root = (
+            self._loop.value_of,
+            function.rpartition("."),
+            _root(function),
+        )
+        if not self._is_after:  # here, only a metric can be told from a part of the model
+            return hasattr(value_of(function), "compute")
+        is_pure = root in {"", *vars(builtins), *self._assigned} or name in _REPEATABLE
+        is_pure |= getattr(value_of(root), "__name__", None) in _PURE_MODULES
+        return not (is_pure or isinstance(node, ast.Raise) or self._is_gated(value_of(owner)))
+
     def _lasts(self, function: str, reads: set[str]) -> bool:
         """Return True unless any iteration may call a function with these variables."""
         owner, _, name = function.rpartition(".")
-        if self._is_gated(owner):
+        if name in ("step", "update") and not self._is_after:
+            return _root(owner) not in self.own
+        if self._is_gated(self._loop.value_of(owner)):
             clips_part = name.startswith("clip_grad") and self._batches > 1
             return clips_part or (name in ("log", "print") and bool(reads & self.own))
         if self._is_after:
             return name not in _REPEATABLE or bool(reads & self._assigned - self._index)
         is_outside = owner and _root(owner) not in self.own and not function.endswith("run.log")
-        return bool(
-            (is_outside or name in _MESSAGES) and (reads & self.own or name in ("step", "update"))
-        )
+        return bool((is_outside or name in _MESSAGES) and reads & self.own)
 
     def refuse_own(self, node: Any, reads: set[str]) -> None:
         """Refuse a statement if it reads a microbatch's variable."""
@@ -243,7 +280,7 @@ def _statements(parent: ast.AST) -> Iterable[Any]:
             yield from _statements(node)
 
 
-def _is_guard(test: ast.expr) -> bool:
+def _is_guard(test: ast.AST) -> bool:
     """Return True if a condition is false whenever ``sync_gradients`` is."""
     if isinstance(test, ast.BoolOp):
         return (any if isinstance(test.op, ast.And) else all)(map(_is_guard, test.values))

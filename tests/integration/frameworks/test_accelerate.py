@@ -18,7 +18,7 @@ from torch.optim import SGD
 import paramserver.torch
 from paramserver.accelerate import Accelerator
 from paramserver.errors import UserError
-from tests.harness.scripts import SavingGroup, new_script, train, train_with_faults
+from tests.harness.scripts import SavingGroup, new_script, script_with, train, train_with_faults
 from tests.integration.frameworks import accelerate_patterns
 from tests.integration.frameworks.accelerate_patterns import (
     PATTERNS,
@@ -251,6 +251,32 @@ def test_an_iterator_that_would_count_microbatches_is_refused(wrap: Any) -> None
     with pytest.raises(UserError, match=r"only enumerate\(\) or tqdm\(\)"):  # noqa: PT012
         for batch in wrap(data):
             accelerator.backward(model(batch).mean())
+
+
+def test_gathering_a_part_of_a_batch_is_refused() -> None:
+    accelerator, model, _, data = prepared()
+    with pytest.raises(UserError, match=r"gather\(\) would get only a part"):  # noqa: PT012
+        for x, _ in data:
+            negatives = accelerator.gather_for_metrics(x)
+            accelerator.backward(model(x - negatives).mean())
+
+
+def test_local_steps_of_a_sole_worker_see_the_loss_of_the_last_round() -> None:
+    with script_with("mode=diloco", "train.local_steps=2"):
+        accelerator, model, optimizer, data = prepared(gradient_accumulation_steps=2)
+        for x, y in data:
+            with accelerator.accumulate(model):
+                loss = cross_entropy(model(x), y)
+                accelerator.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+    assert accelerator.run.step == 3
+    assert loss.item() == pytest.approx(2 * accelerator.batch.loss.item())
+
+
+def test_validation_can_be_shared() -> None:
+    accelerator, _, _, data = prepared()
+    assert accelerator.run.evaluate(data, lambda batch: len(batch[0])) == [9, 9, 9, 9, 5]
 
 
 def test_a_summed_loss_is_refused() -> None:

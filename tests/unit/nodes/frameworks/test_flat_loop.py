@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import runpy
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,6 +25,10 @@ for step, batch in enumerate(loader):
     {after}
 {later}
 """
+OBJECTS = dict.fromkeys(("accelerator", "optimizer", "scheduler", "bar"), "gated") | {
+    "metric": SimpleNamespace(compute=None),
+    "os": os,
+}
 GUARD = "if accelerator.sync_gradients: "
 
 
@@ -36,13 +42,12 @@ def check(path: Path, batches: int = 1, **code: str) -> None:
         def __iter__(self) -> Iterator[None]:
             loop = find_loop(sys._getframe(1))
             assert loop is not None
-            gated = ("accelerator", "optimizer", "bar")
-            loop.check(gated.__contains__, indexed=True, batches=batches)
+            loop.check(lambda value: value == "gated", indexed=True, batches=batches)
             sys.exit()
 
     places = dict.fromkeys(("before", "forward", "after", "later"), "pass")
     with pytest.raises(SystemExit):
-        execute(path / "script.py", LOOP.format(**places | code), loader=Loader())
+        execute(path / "script.py", LOOP.format(**places | code), loader=Loader(), **OBJECTS)
 
 
 @pytest.mark.parametrize(
@@ -51,12 +56,15 @@ def check(path: Path, batches: int = 1, **code: str) -> None:
         ("before", "batch = {k: v.to(device) for k, v in batch.items()}; model.zero_grad()"),
         ("before", "for group in optimizer.param_groups: group['lr'] = rate(step)"),
         ("before", "batch['x'] = batch['x'] / 255; batch.pop('id')"),
+        ("before", "device = next(model.parameters()).device"),
         ("forward", "loss += penalty(model); loss /= 2"),
         ("forward", "accelerator.run.log(accuracy=score(outputs))"),
         ("after", "if step % 4 == 0: optimizer.step(); optimizer.zero_grad(); bar.update(1)"),
         ("after", "accelerator.clip_grad_norm_(model.parameters(), 1)"),
         ("after", "logs = {'loss': loss.item()}; accelerator.log(logs); del outputs"),
         ("after", "if not loss.isfinite(): raise ValueError(loss)"),
+        ("after", "if isinstance(every, int): accelerator.save_state(os.path.join(to, str(step)))"),
+        ("after", "if accelerator.sync_gradients and patience.ends(loss.item()): break"),
         ("after", "if completed_steps >= limit: break"),
         ("after", GUARD + "total += loss.item(); average.update(model); break"),
         ("after", GUARD + "batch = next(held_out); print(model(**batch))"),
@@ -75,6 +83,8 @@ def test_code_that_no_share_can_change_is_accepted(place: str, code: str, tmp_pa
         ("before", "if step < resume_step: continue", "`continue` only under"),
         ("before", GUARD + "prepare()", "read sync_gradients after"),
         ("before", "scheduler.step()", r"call scheduler.step\(\) under"),
+        ("before", "unlabeled = next(others)", r"not from next\(\)"),
+        ("forward", "accuracy = metric(outputs)", r"call metric\(\) under"),
         ("before", "self.steps += 1", "change `self.steps` under"),
         ("forward", "total_loss += loss.detach().float()", "line 5: change `total_loss` under"),
         ("forward", "hidden = detach(hidden)", "change `hidden` under"),
@@ -86,6 +96,8 @@ def test_code_that_no_share_can_change_is_accepted(place: str, code: str, tmp_pa
         ("after", "best = min(best, loss.item())", "change `best` under"),
         ("after", "average.update(model)", r"call average.update\(\) under"),
         ("after", "for a, p in pairs: a.data = mix(a, p)", "change `a.data` under"),
+        ("after", "if patience.ends(loss.item()): accelerator.set_trigger()", "call patience.ends"),
+        ("after", "if ends(loss) and accelerator.sync_gradients: break", r"call ends\(\) under"),
         ("after", "model.zero_grad()", r"call model.zero_grad\(\) under"),
         ("after", "print(loss.item())", r"call print\(\) under"),
         ("after", "if loss < 0.1: break", "`break` only under"),
@@ -109,6 +121,11 @@ def test_code_that_depends_on_the_share_is_refused(
 def test_code_for_each_batch_is_refused_if_a_step_has_several(code: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"line 7: .* under `if accelerator.sync_gradients:`"):
         check(tmp_path, batches=2, after=code)
+
+
+def test_a_line_is_not_listed_for_the_mistake_of_another(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"change: line 5: [^;]*$"):
+        check(tmp_path, forward="total += loss.item()", later="print(total)")
 
 
 def test_code_for_the_main_worker_is_recognized(tmp_path: Path) -> None:
