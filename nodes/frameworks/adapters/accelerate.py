@@ -31,6 +31,7 @@ from nodes.frameworks.adapters.flat_loop import FlatLoop, find_loop, only_main_c
 from nodes.frameworks.loop import Batch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import advance_counters, index_of, isolate_branch
+from nodes.frameworks.state.trees import is_user_file
 from nodes.frameworks.torch.run import TorchRun, prepare
 from nodes.frameworks.torch.state import TORCH
 from nodes.frameworks.worker import current_group, host_first
@@ -54,12 +55,11 @@ class _IsMain:
     """Like ``run.is_main``, but also before the run has a main worker."""
 
     def __bool__(self) -> bool:
-        if (group := current_group()) is not None and not group.joined:
-            is_main = _is_first()
-        else:
-            is_main = script_of(TORCH).is_main
-        if is_main:
-            isolate_branch(sys._getframe(1), script_of(TORCH).generators)
+        script, frame, group = script_of(TORCH), sys._getframe(1), current_group()
+        is_set_up = group is not None and not group.joined
+        if is_main := _is_first() if is_set_up else script.is_main:
+            shares = not is_set_up and is_user_file(frame.f_code.co_filename)
+            isolate_branch(frame, script.generators, script.state.unshared if shares else {})
         return is_main
 
     def __eq__(self, other: object) -> bool:
@@ -187,7 +187,7 @@ class Accelerator(accelerate.Accelerator):
         share = loss / divisor if divisor > 1 else loss
         if self._batches > 1:  # as in accelerate, all batches count alike, whatever their sizes
             options |= {"weight": None, "reduction": "sum"}
-            run._current_microbatch("backward()").output = loss.item()
+            run.output(loss.item())
         run._collecting.accept_zeroing()
         run.backward(self.scaler.scale(share) if self.scaler else share, **options)
         self._next = next(parts, _END)
@@ -213,16 +213,18 @@ class Accelerator(accelerate.Accelerator):
         passes, is_new = run._phase.setdefault("passes", {}), script.was_saved_in_loop
         epoch = passes.get(loader._number, 0) if loader._epoch is None else loader._epoch
         loader._prepared.set_epoch(epoch)
-        loader._epoch = None
+        loader._epoch, hidden = None, loop.hidden_flow()
         try:
             for self.batch in run.steps(loader.base_dataloader, accumulate=batches, start=start):
                 index = (script.loops[-1].index - start) * batches + len(self.batch.sizes) - 1
+                self.batch.check_variables(loop.frame, hidden)
                 parts = self.batch.microbatches(place, never_empty=True)
                 self._next = next(parts)
                 while self._next is not _END:
                     # The rest of the previous iteration has run with this microbatch already open.
                     run._collecting.check_untouched()
-                    script.generators.seed(run._current_microbatch("the loader").seed)
+                    seed = run._current_microbatch("the loader").seed
+                    script.generators.seed(seed, self.batch._generators)
                     for counter, first in counters:
                         counter.value = first + index
                     self._parts, self.sync_gradients = parts, True  # zero_grad() may come first

@@ -4,7 +4,7 @@ The body of such a loop runs once for each microbatch of this worker. Only the e
 iteration is the same in all workers, and there ``sync_gradients`` is true. So code that this flag does
 not guard must have no lasting effect, and code after ``backward`` must not read the microbatch. Workers
 with equal shares would all make the same mistake, so no comparison of them can notice one. This module
-therefore reads the script's source. It does not follow calls of functions.
+therefore reads the script's source.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any, NamedTuple
 
+from nodes.frameworks.state.source import Flow, flow_of, lines_of, parse
 from paramserver.errors import UserError
 
 _GUARD = "under `if accelerator.sync_gradients:`, after backward()"
@@ -28,17 +29,12 @@ _PURE_MODULES = ("torch", "numpy", "math", "os", "time")
 _BLOCKS = (ast.stmt, ast.ExceptHandler, ast.match_case)
 
 
-@functools.cache
-def _parse(filename: str) -> ast.Module:
-    return ast.parse("".join(linecache.getlines(filename)))
-
-
 @functools.lru_cache(256)
 def _enclosing(filename: str, line: int) -> list[Any]:
     """Return the module and the statements that contain a line, from the outermost one inward."""
-    module = _parse(filename)
+    module = parse(filename)
     statements = (node for node in ast.walk(module) if isinstance(node, ast.stmt))
-    return [module, *(one for one in statements if one.lineno <= line <= (one.end_lineno or 0))]
+    return [module, *(one for one in statements if line in lines_of(one))]
 
 
 def only_main_comes_to(frame: FrameType | None) -> bool:
@@ -78,6 +74,21 @@ class FlatLoop(NamedTuple):
     def accumulates(self) -> bool:
         """True if the loop calls ``accumulate``."""
         return _calls(self.statement, "accumulate")
+
+    def hidden_flow(self) -> Flow:
+        """Return what the body reads up to ``backward``, and what its function calls change."""
+        calls = (one for one in _statements(self.statement) if _calls(one, "backward"))
+        lines = range(self.statement.body[0].lineno, max(one.lineno for one in calls) + 1)
+        reads, writes = flow_of(self.filename, lines.start, lines)
+        source = functools.partial(linecache.getline, self.filename)
+        return Flow(
+            reads,
+            {
+                w: read
+                for w, read in writes.items()
+                if w.variable[-1].strip("[]") not in source(w.line)
+            },
+        )
 
     def value_of(self, expression: str) -> object:
         """Return the value of a dotted name, such as "self.optimizer", or None."""

@@ -16,6 +16,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nodes.frameworks.data import Part, StepExamples
@@ -23,6 +24,7 @@ from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
 from nodes.frameworks.loop.variables import MicrobatchLoop
 from nodes.frameworks.state import decode, encode
+from nodes.frameworks.state.source import Flow
 from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.engine.magnitude import is_finite
@@ -94,15 +96,20 @@ class Batch:
         return self._metrics
 
     def __iter__(self) -> Iterator[Any]:
-        run, frame = self._run, sys._getframe(1)
+        frame = sys._getframe(1)
         if frame.f_code.co_qualname == "tqdm.__iter__" and frame.f_back:
             frame = frame.f_back
+        self.check_variables(frame)
+        return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
+
+    def check_variables(self, frame: FrameType, flow: Flow | None = None) -> None:
+        """Check the script's loop that is about to get the microbatches; see `MicrobatchLoop`."""
+        run = self._run
         if (key := (frame.f_code.co_filename, frame.f_lineno)) not in run._loops:
-            run._loops[key] = MicrobatchLoop(frame, run._is_combined)
+            run._loops[key] = MicrobatchLoop(frame, run._is_combined, flow)
         run._loops[key].refuse_reads([variable for _, variable in self._script.state.unshared])
         self._is_strict = run._description.microbatches is None
         self._generators = [*run._generators, *run._loops[key].generators(frame)]
-        return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
     def microbatches(self, place: str, *, never_empty: bool = False) -> Iterator[Any]:
         """Yield this worker's microbatches.

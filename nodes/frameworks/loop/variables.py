@@ -35,13 +35,16 @@ class MicrobatchLoop:
     Args:
         frame: The frame in which the loop is starting.
         is_combined: Tells whether the run combines the microbatches' changes of an object.
+        flow: What a microbatch does, if that is not the statement's whole body.
 
     Raises:
         UserError: A variable that the loop sets is read after it, or by the next microbatch.
     """
 
-    def __init__(self, frame: FrameType, is_combined: Callable[[Any], bool]) -> None:
-        flow, filename = _flow(frame), frame.f_code.co_filename
+    def __init__(
+        self, frame: FrameType, is_combined: Callable[[Any], bool], flow: Flow | None = None
+    ) -> None:
+        flow, filename = flow or _flow(frame), frame.f_code.co_filename
         for write, read in flow.writes.items():
             marks = (linecache.getline(filename, line) for line in (frame.f_lineno, write.line))
             if read is None or any(PER_WORKER in line for line in marks):

@@ -171,22 +171,22 @@ class Generators:
         np.random.set_state(tree[1])
         self._framework.set_generators(tree[2])
 
-    def seed(self, seed: int) -> None:
-        """Seed all of them with a number of at most 63 bits."""
+    def seed(self, seed: int, own: Sequence[Any] = ()) -> None:
+        """Seed them and the script's ``own`` generators with a number of at most 63 bits."""
         random.seed(seed)
         np.random.seed(seed % (1 << 32))
         self._framework.seed_generators(seed)
-
-    @contextlib.contextmanager
-    def seeded(self, seed: int, own: Sequence[Any] = ()) -> Iterator[None]:
-        """Seed them and the script's ``own`` generators for a block, and restore them afterward."""
-        before, states = self.get(), [self._framework.capture(one) for one in own]
-        self.seed(seed)
         for number, one in enumerate(own, 1):
             if isinstance(one, np.random.Generator):
                 one.bit_generator.state = type(one.bit_generator)(seed + number).state
             else:
                 (getattr(one, "manual_seed", None) or one.seed)((seed + number) % (1 << 32))
+
+    @contextlib.contextmanager
+    def seeded(self, seed: int, own: Sequence[Any] = ()) -> Iterator[None]:
+        """Seed them and the script's ``own`` generators for a block, and restore them afterward."""
+        before, states = self.get(), [self._framework.capture(one) for one in own]
+        self.seed(seed, own)
         try:
             yield
         finally:

@@ -196,7 +196,7 @@ class Lines(GeneralTracker):
 
 
 def saving(accelerator: Any) -> Any:
-    """Train for 50 steps with dropout, count the examples, and write to the directory "output".
+    """Train for 50 steps with random numbers, count the examples, and write to the directory "output".
 
     The parameter "visits" grows by 1 / 16 for each time that an example is trained.
     """
@@ -219,7 +219,7 @@ def saving(accelerator: Any) -> Any:
         model, optimizer, DataLoader(data, 4, shuffle=True)
     )
     accelerator.init_trackers("test")
-    completed_steps, total_loss = 0, 0.0
+    completed_steps, total_loss, noise = 0, 0.0, torch.Generator().manual_seed(1)
 
     def die_once(models: Any, weights: Any, directory: Path) -> None:
         if completed_steps == 44 and Path("kill_the_saver").exists():
@@ -232,7 +232,8 @@ def saving(accelerator: Any) -> Any:
         for x, y, indices in train:
             gate(completed_steps)
             with accelerator.accumulate(model):
-                loss = cross_entropy(model(x), y) - model.visits[indices].mean()
+                noisy = x + torch.rand(6, generator=noise)
+                loss = cross_entropy(model(noisy), y) - model.visits[indices].mean()
                 accelerator.backward(loss)
                 optimizer.step()
                 optimizer.zero_grad()

@@ -224,6 +224,19 @@ def test_a_loop_is_checked_before_its_first_step() -> None:
     assert total_loss == 0
 
 
+def test_a_function_that_adds_up_microbatches_is_refused() -> None:
+    accelerator, model, _, data = prepared()
+    seen = []
+
+    def loss_of(x: Any) -> Any:
+        seen.append(len(x))
+        return model(x).mean()
+
+    with pytest.raises(UserError, match=r"`seen`.* only seen this worker's"):  # noqa: PT012
+        for x, _ in data:
+            accelerator.backward(loss_of(x))
+
+
 def test_a_backward_pass_that_the_check_cannot_see_is_refused() -> None:
     accelerator, model, _, data = prepared()
 
