@@ -29,7 +29,7 @@ _MAX_ENTRIES = 1000
 
 
 class Attributes:
-    """The attributes of some objects that have changed since this object was created.
+    """The attributes of some objects that have changed since `watch` first saw their object.
 
     As for a script's variables, the others are set-up, and so are those that cannot be saved.
 
@@ -42,7 +42,14 @@ class Attributes:
         self, owners: Callable[[], Mapping[str, Any]], is_registered: Callable[[Any], bool]
     ) -> None:
         self._owners, self._is_registered = owners, is_registered
-        self._first = {key: _fingerprint(value, MAX_ELEMENTS) for key, value in self._items()}
+        self._first: dict[Key, int | None] = {}
+
+    def watch(self) -> None:
+        """Remember the present values of the objects that are new."""
+        known = {owner for owner, _ in self._first}
+        self._first |= {
+            k: _fingerprint(v, MAX_ELEMENTS) for k, v in self._items() if k[0] not in known
+        }
 
     def _items(self) -> Iterator[tuple[Key, Any]]:
         for owner, one in self._owners().items():

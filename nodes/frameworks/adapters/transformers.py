@@ -35,7 +35,7 @@ from nodes.frameworks.adapters.attributes import Attributes, Tallies
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
 from nodes.frameworks.adapters.files import in_main_worker, remove, staged
 from nodes.frameworks.data import Uncollated
-from nodes.frameworks.loop import Batch
+from nodes.frameworks.loop import Batch, Microbatch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.torch import run as torch_run
@@ -84,7 +84,8 @@ def prepare(
     check_whole_model(trainer.model)
     if problems := list(_problems(trainer)):
         raise UserError(f"{type(trainer).__name__} cannot train in a run: {'; '.join(problems)}")
-    batches, names = trainer.args.gradient_accumulation_steps, _class_names(trainer)
+    batches = trainer.args.gradient_accumulation_steps
+    names = {cls.__name__ for cls in type(trainer).__mro__}
     if microbatches is None and (trainer.can_return_loss or names & {*COMPARING_TRAINERS}):
         microbatches = batches  # `return_loss` is an argument of contrastive models, such as CLIP
     trainer._join = partial(
@@ -93,15 +94,13 @@ def prepare(
         max_microbatch_size=max_microbatch_size,
     )
     trainer._join(trainer.model)  # from here on, a worker knows whether it is the main one
-    _extend(trainer, _ElasticTrainer)
-    _extend(trainer.args, _Arguments)
-    _extend(trainer.accelerator, _Accelerator)
+    own = [] if type(trainer) is Trainer else [type(trainer)]
+    _extend(trainer, _ElasticTrainer, *own, _StagingTrainer)
+    _extend(trainer.args, _Arguments, type(trainer.args))
+    _extend(trainer.accelerator, _Accelerator, type(trainer.accelerator))
+    trainer._attributes = Attributes(partial(_owners, trainer), partial(_is_registered, trainer))
     trainer.callback_handler.call_event = trainer._call_event
     return trainer
-
-
-def _class_names(value: object) -> set[str]:
-    return {cls.__name__ for cls in type(value).__mro__}
 
 
 def _problems(trainer: Any) -> Iterator[str]:
@@ -123,10 +122,10 @@ def _problems(trainer: Any) -> Iterator[str]:
         yield f"the optimizer {args.optim.value} steps before the gradients are added up"
 
 
-def _extend(value: Any, mixin: type) -> None:
-    """Make an object an instance of a new subclass, in which the mixin overrides its methods."""
-    if not isinstance(value, mixin):
-        value.__class__ = type(type(value).__name__, (mixin, type(value)), {})
+def _extend(value: Any, *bases: type) -> None:
+    """Give an object a new class with these bases, unless it has the first one already."""
+    if not isinstance(value, bases[0]):
+        value.__class__ = type(type(value).__name__, bases, {})
 
 
 def _is_main(_: object = None) -> bool:
@@ -138,6 +137,20 @@ def _reports(callback: object) -> bool:
     modules = [cls.__module__ for cls in type(callback).__mro__]
     is_tracker = any(module.startswith("transformers.integrations") for module in modules)
     return is_tracker or isinstance(callback, ProgressCallback)
+
+
+def _owners(trainer: Any) -> dict[str, Any]:
+    """Return the objects whose attributes all workers must share, by name."""
+    owners, seen = {"trainer": trainer}, Counter[str]()
+    for callback in trainer.callback_handler.callbacks:
+        seen[name := type(callback).__name__] += 1
+        owners |= {} if _reports(callback) else {f"{name} {seen[name]}": callback}
+    return owners
+
+
+def _is_registered(trainer: Any, value: Any) -> bool:
+    names = ("model", "model_wrapped", "optimizer", "lr_scheduler", "state", "_training")
+    return value is not None and any(value is getattr(trainer, name) for name in names)
 
 
 class _Arguments:
@@ -176,8 +189,8 @@ class _ElasticTrainer(Trainer):
         assert self._training is not None
         if inputs.batch is None:
             return torch.zeros((), device=self.args.device)
-        count = partial(super().get_batch_samples, num_batches=1, device=self.args.device)
-        return self._training.compute(inputs.batch, partial(super().training_step, model), count)
+        sample = partial(super().get_batch_samples, num_batches=1, device=self.args.device)
+        return self._training.compute(inputs.batch, partial(super().training_step, model), sample)
 
     def floating_point_ops(self, inputs: Any) -> Any:
         return 0 if isinstance(inputs, _Placeholder) else super().floating_point_ops(inputs)
@@ -255,32 +268,13 @@ class _ElasticTrainer(Trainer):
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         assert self._training is not None
-        state, args, save = self.state, self.args, super()._save_checkpoint
-        path = Path(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
+        state, save = self.state, partial(super()._save_checkpoint, model, trial)
         self._training.run._end_round()
         self.store_flos()
         if state.best_global_step == state.global_step:
-            state.best_model_checkpoint = str(path)
+            state.best_model_checkpoint = str(_checkpoint_path(self))
             self._training.keep_best()
-        best = state.best_model_checkpoint
-
-        def write() -> None:
-            with staged(args.output_dir) as self._staging:
-                save(model, trial)
-                state.best_model_checkpoint = best  # which the trainer has looked for in there
-                state.save_to_json(self._staging / path.name / TRAINER_STATE_NAME)
-            self._staging = None
-            if args.push_to_hub:
-                self._push_from_checkpoint(str(path))
-            if (args.save_total_limit or 0) > 0:
-                ordered = sort_checkpoints(
-                    args.output_dir, use_mtime=True, best_model_checkpoint=best
-                )
-                for old in ordered[: -args.save_total_limit]:
-                    if Path(old) not in (path, best and Path(best)):
-                        remove(old)
-
-        in_main_worker(script_of(TORCH), f"saving {path.name}", write)
+        in_main_worker(script_of(TORCH), f"saving step {state.global_step}", save)
 
     def _get_output_dir(self, trial: Any) -> str:
         return str(self._staging or super()._get_output_dir(trial))
@@ -298,6 +292,33 @@ class _ElasticTrainer(Trainer):
         best.clear()
         if _is_main() and not Path(self.state.best_model_checkpoint).exists():
             self.save_model(self.state.best_model_checkpoint, _internal_call=True)
+
+
+class _StagingTrainer(Trainer):
+    """Comes directly before ``Trainer``, so that a subclass can add files to the finished checkpoint."""
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        state, args, path = self.state, self.args, _checkpoint_path(self)
+        best = state.best_model_checkpoint
+        with staged(args.output_dir) as staging:
+            self._staging: Path | None = staging
+            super()._save_checkpoint(model, trial)
+            self._staging, state.best_model_checkpoint = (
+                None,
+                best,
+            )  # the trainer looked in `staging`
+            state.save_to_json(staging / path.name / TRAINER_STATE_NAME)
+        if args.push_to_hub:
+            self._push_from_checkpoint(str(path))
+        if (args.save_total_limit or 0) > 0:
+            ordered = sort_checkpoints(args.output_dir, use_mtime=True, best_model_checkpoint=best)
+            for old in ordered[: -args.save_total_limit]:
+                if Path(old) not in (path, best and Path(best)):
+                    remove(old)
+
+
+def _checkpoint_path(trainer: Any) -> Path:
+    return Path(trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
 
 
 class _Placeholder(dict[str, Any]):
@@ -332,22 +353,11 @@ class _Training:
             None  # state.epoch after the step, once this epoch has had one
         )
         self._logged: int | None = None  # the length of the log when the loop ended
-        self._attributes = Attributes(self._owners, self._is_registered)
-        logging.getLogger(Trainer.__module__).addFilter(self._is_true)
+        self._attributes: Attributes = trainer._attributes
+        self._attributes.watch()
+        logging.getLogger(Trainer.__module__).addFilter(self._shows)
 
-    def _owners(self) -> dict[str, Any]:
-        owners, seen = {"trainer": self._trainer}, Counter[str]()
-        for callback in self._trainer.callback_handler.callbacks:
-            seen[name := type(callback).__name__] += 1
-            owners |= {} if _reports(callback) else {f"{name} {seen[name]}": callback}
-        return owners
-
-    def _is_registered(self, value: Any) -> bool:
-        trainer = self._trainer
-        own = (self, trainer.model, trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler)
-        return value is not None and any(value is one for one in (*own, trainer.state))
-
-    def _is_true(self, record: logging.LogRecord) -> bool:
+    def _shows(self, record: logging.LogRecord) -> bool:
         """Drop the trainer's warning that an epoch is empty, if this worker has skipped the epoch."""
         return not (self._has_joined and "a single sample" in str(record.msg))
 
@@ -382,7 +392,7 @@ class _Training:
         for loop in (self._steps, self._epochs):
             if loop is not None:
                 loop.close()
-        logging.getLogger(Trainer.__module__).removeFilter(self._is_true)
+        logging.getLogger(Trainer.__module__).removeFilter(self._shows)
 
     # The trainer's loop
 
@@ -500,34 +510,44 @@ class _Training:
 
     # A step
 
-    def compute(self, batch: Batch, step: Callable[..., Any], count: Callable[..., Any]) -> Any:
+    def compute(self, batch: Batch, step: Callable[..., Any], sample: Callable[..., Any]) -> Any:
         """Compute a step together with the other workers, and return its loss.
 
         The trainer adds up the losses of a step's n batches. Depending on the model and the subclass, a
-        loss is divided by n, by the step's number of tokens, or by neither. So each microbatch is
-        computed as if the step had n batches just like it. In all three cases, n times its loss then is
-        the loss of that step, and the real step's loss is a weighted mean of these.
+        loss is divided by n, by ``num_items_in_batch``, or by neither. A microbatch that is a whole
+        batch is therefore computed exactly as in one process. A smaller one is computed as if the step
+        had n batches just like it. In all three cases, n times its loss then is the loss of such a
+        step, and the real step's loss is a weighted mean of these.
 
         Args:
             batch: The step's examples.
             step: The trainer's own ``training_step``, for the inputs and ``num_items_in_batch``.
-            count: The trainer's own ``get_batch_samples``, for an iterator over one batch.
+            sample: The trainer's own ``get_batch_samples``, for an iterator over one batch.
         """
-        trainer, accelerator = self._trainer, self._trainer.accelerator
+        trainer, accelerator, total = self._trainer, self._trainer.accelerator, 0
         trainer.current_gradient_accumulation_steps = batches = len(batch.sizes)
+        if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None:
+            total = batch.add_up(lambda loaded: int(sample(iter([loaded]))[1] or 0))
         tallies = Tallies({type(trainer).__name__: trainer, "state": trainer.state}, _COUNTERS)
         for loaded in batch.microbatches("Trainer.training_step"):
-            # The trainer may remove the labels, and a worker may be given a microbatch again.
-            (inputs,), items = count(iter([copy.copy(loaded)]))
-            accelerator.backward, self.logs = partial(self._backward, batch, items), []
+            microbatch, share = self.run._current_microbatch("training_step"), None
+            (inputs,), items = sample(iter([copy.copy(loaded)]))  # the trainer may pop the labels
+            if items is not None and total:
+                share = int(items) / total
+                is_whole = microbatch.fraction == 1 and not microbatch.is_probe
+                items = items * 0 + total if is_whole else items * batches
+            accelerator.backward, self.logs = (
+                partial(self._backward, microbatch, batches, share),
+                [],
+            )
             try:
-                step(inputs, None if items is None else items * batches)
+                step(inputs, items)
             finally:
                 logs, self.logs = self.logs, None
                 del accelerator.backward
             trainer.current_flos += float(trainer.floating_point_ops(loaded))
             trainer._track_num_input_tokens(loaded)
-            self.run._current_microbatch("training_step").output = tallies.take_back(), logs
+            microbatch.output = tallies.take_back(), logs
         trainer.model.train()  # as training_step has done, unless this worker had no microbatch
         trainer.optimizer.train()
         for changes, logs in batch.outputs:
@@ -538,14 +558,21 @@ class _Training:
                 trainer.log(one)
         return batch.loss.to(trainer.args.device, torch.float32)
 
-    def _backward(self, batch: Batch, items: Any, loss: Any, **options: Any) -> None:
-        microbatch, batches = self.run._current_microbatch("backward()"), len(batch.sizes)
-        weight = divisor = torch_run.divisor_of(loss, microbatch.examples)
-        if divisor is None and items is not None:
-            weight = items  # the loss is a mean over the whole step's tokens
-        elif batches > 1 and divisor != 0:
-            weight = microbatch.fraction * batch.size / batches  # each batch counts the same
+    def _backward(
+        self, microbatch: Microbatch, batches: int, share: float | None, loss: Any, **options: Any
+    ) -> None:
+        """Stand in for ``accelerator.backward``. ``share`` is the microbatch's part of the tokens."""
+        divisor = torch_run.divisor_of(loss, microbatch.examples)
         if (scaler := self._trainer.accelerator.scaler) is not None:
             loss = scaler.scale(loss)
-        self.run.backward(loss * batches, weight=weight, **options)
-        microbatch.is_known = divisor is not None  # otherwise the run checks that it is no sum
+        factor: float | None = microbatch.fraction  # each batch counts the same
+        if factor != 1 and divisor is None and share is not None:
+            factor = share * batches
+        elif microbatch.is_probe or (factor != 1 and batches == 1):
+            factor = None
+        if factor is None or factor == 0 or divisor == 0:
+            self.run.backward(loss, weight=0 if factor == 0 else divisor, **options)
+        else:
+            self.run.backward(loss * factor, reduction="sum", **options)
+        # Otherwise the run checks that the loss is no sum, which the factor would make too small.
+        microbatch.is_known = divisor is not None or microbatch.fraction == 1

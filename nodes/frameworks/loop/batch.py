@@ -12,7 +12,7 @@ import logging
 import math
 import sys
 from bisect import bisect
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
@@ -253,6 +253,21 @@ class Batch:
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
         return self._examples.load(part)
+
+    def add_up(self, count: Callable[[Any], int]) -> int:
+        """Return the sum of a count over the step's microbatches, such as the number of their tokens.
+
+        All workers must call this method, before the loop. Each of them loads only its own share.
+        """
+        run, spans = self._run, self._run._spans(self.sizes)
+        group = LocalGroup() if run._rounds else self._script.group
+        collective = group.begin(f"the count of step {self._step}", len(spans), ())
+        while not isinstance(work := _next(collective), Total):
+            pieces = [
+                run._pieces(self._step, span, self.sizes) for span in spans[work.start : work.stop]
+            ]
+            collective.finish([b"%d" % sum(map(count, map(self.load, own))) for own in pieces], 0)
+        return sum(int(bytes(part)) for part in work.parts)
 
     def _yield(
         self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients

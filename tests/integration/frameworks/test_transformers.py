@@ -42,7 +42,12 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
-def alone(create: Callable[[], Any], group: SavingGroup | None = None, **options: Any) -> Any:
+def alone(
+    create: Callable[[], Any],
+    group: SavingGroup | None = None,
+    prepare: Any = prepare,
+    **options: Any,
+) -> Any:
     """Train in a thread, so that the test's own variables are not part of the script's state."""
     with new_script(group), ThreadPoolExecutor(1) as pool:
         return pool.submit(lambda: train(prepare(create()), **options)).result()
@@ -159,6 +164,31 @@ def test_a_worker_saves_and_reports_only_once_it_is_the_main_one(tmp_path: Path)
         train(trainer)
     assert events == ["begin 2", "log 3", "log 4", "log 4"]
     assert type(torch.load(tmp_path / "training_args.bin", weights_only=False)) is TrainingArguments
+
+
+def test_a_worker_can_join_a_second_call_of_train(tmp_path: Path) -> None:
+    def create() -> Any:
+        trainer = prepare(eventful(tmp_path / "out", 1))
+        trainer.train()
+        return trainer
+
+    group = SavingGroup(tmp_path)
+    expected = alone(create, group, prepare=lambda trainer: trainer)
+    found = alone(create, SavingGroup(start=group.saved[-3]), prepare=lambda trainer: trainer)
+    assert_identical(found, expected)
+
+
+@pytest.mark.parametrize(
+    ("is_contrastive", "microbatches"), [(False, 5 * 4 + 1), (True, 5 * 2 + 1)]
+)
+def test_contrastive_batches_stay_whole(
+    is_contrastive: bool, microbatches: int, tmp_path: Path
+) -> None:
+    with new_script(group := SavingGroup()):
+        group.microbatches, trainer = 3, eventful(tmp_path, 1)
+        trainer.can_return_loss = is_contrastive
+        log = train(paramserver.transformers.prepare(trainer))["log"]
+    assert sum("width" in entry for entry in log) == microbatches
 
 
 def test_diloco(tmp_path: Path) -> None:

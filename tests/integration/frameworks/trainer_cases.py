@@ -111,6 +111,18 @@ def class_weights(directory: Path) -> Any:
 
 
 @case
+def loss_that_ignores_the_count(directory: Path) -> Any:
+    """The trainer then adds up the means of a step's batches, without dividing by their number."""
+
+    class Penalized(Trainer):
+        def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+            output = model(**inputs)
+            return output.loss + output.logits.square().mean()
+
+    return Penalized(bert(), arguments(directory), pad_with_classes, texts(40))
+
+
+@case
 def stream(directory: Path) -> Any:
     """Its collator puts a batch into one row, which cannot be split afterward."""
 
@@ -177,6 +189,10 @@ class Eventful(Trainer):
     def _save_rng_state(self, output_dir: str) -> None:
         die_once("killed while saving")
         super()._save_rng_state(output_dir)
+
+    def _save_checkpoint(self, *arguments: Any) -> None:
+        super()._save_checkpoint(*arguments)
+        Path(self.args.output_dir, f"checkpoint-{self.state.global_step}", "extra").touch()
 
 
 class Average(TrainerCallback):
