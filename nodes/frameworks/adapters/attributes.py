@@ -43,6 +43,7 @@ class Attributes:
     ) -> None:
         self._owners, self._is_registered = owners, is_registered
         self._first: dict[Key, int | None] = {}
+        self.watch()
 
     def watch(self) -> None:
         """Remember the present values of the objects that are new."""

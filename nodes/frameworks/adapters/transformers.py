@@ -190,7 +190,17 @@ class _ElasticTrainer(Trainer):
         if inputs.batch is None:
             return torch.zeros((), device=self.args.device)
         sample = partial(super().get_batch_samples, num_batches=1, device=self.args.device)
-        return self._training.compute(inputs.batch, partial(super().training_step, model), sample)
+        try:
+            return self._training.compute(
+                inputs.batch, partial(super().training_step, model), sample
+            )
+        except UserError as error:
+            if not str(error).startswith("the loss is"):
+                raise
+            raise UserError(  # the loop's advice is about run.backward(), which this script lacks
+                f"{str(error).partition(': pass')[0]}: keep the batches whole, with "
+                f"prepare(trainer, microbatches={self.args.gradient_accumulation_steps})"
+            ) from None
 
     def floating_point_ops(self, inputs: Any) -> Any:
         return 0 if isinstance(inputs, _Placeholder) else super().floating_point_ops(inputs)
@@ -295,7 +305,7 @@ class _ElasticTrainer(Trainer):
 
 
 class _StagingTrainer(Trainer):
-    """Comes directly before ``Trainer``, so that a subclass can add files to the finished checkpoint."""
+    """Comes directly before ``Trainer``, so that a subclass can add files to a checkpoint."""
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         state, args, path = self.state, self.args, _checkpoint_path(self)
@@ -529,6 +539,8 @@ class _Training:
         if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None:
             total = batch.add_up(lambda loaded: int(sample(iter([loaded]))[1] or 0))
         tallies = Tallies({type(trainer).__name__: trainer, "state": trainer.state}, _COUNTERS)
+        wanted = self.run._description.microbatches
+        batch._is_strict = wanted is None
         for loaded in batch.microbatches("Trainer.training_step"):
             microbatch, share = self.run._current_microbatch("training_step"), None
             (inputs,), items = sample(iter([copy.copy(loaded)]))  # the trainer may pop the labels
@@ -547,6 +559,8 @@ class _Training:
                 del accelerator.backward
             trainer.current_flos += float(trainer.floating_point_ops(loaded))
             trainer._track_num_input_tokens(loaded)
+            # If a later step may split a batch, the run checks that the loss is a mean.
+            microbatch.is_known = wanted == trainer.args.gradient_accumulation_steps
             microbatch.output = tallies.take_back(), logs
         trainer.model.train()  # as training_step has done, unless this worker had no microbatch
         trainer.optimizer.train()
@@ -565,14 +579,13 @@ class _Training:
         divisor = torch_run.divisor_of(loss, microbatch.examples)
         if (scaler := self._trainer.accelerator.scaler) is not None:
             loss = scaler.scale(loss)
-        factor: float | None = microbatch.fraction  # each batch counts the same
-        if factor != 1 and divisor is None and share is not None:
-            factor = share * batches
-        elif microbatch.is_probe or (factor != 1 and batches == 1):
-            factor = None
-        if factor is None or factor == 0 or divisor == 0:
-            self.run.backward(loss, weight=0 if factor == 0 else divisor, **options)
+        if share is not None and divisor is None:  # the loss is a mean over the tokens
+            weight, factor = share, share * batches
+        else:  # each batch counts the same, and the parts of a step's only batch by their divisors
+            weight, factor = divisor, microbatch.fraction if batches > 1 else None
+        if microbatch.fraction == 1 and not microbatch.is_probe:
+            self.run.backward(loss, reduction="sum", **options)
+        elif microbatch.is_probe or weight == 0 or factor is None:
+            self.run.backward(loss, weight=weight, **options)
         else:
             self.run.backward(loss * factor, reduction="sum", **options)
-        # Otherwise the run checks that the loss is no sum, which the factor would make too small.
-        microbatch.is_known = divisor is not None or microbatch.fraction == 1

@@ -142,7 +142,7 @@ class Run(ABC):
             self._rounds = LocalRounds(self, script.settings)
             objects = [*objects, self._rounds.outer]
         self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
-        self._epochs_left = 1
+        self._epochs_left = self._accumulate = 1
         self._loops: dict[tuple[str, int], MicrobatchLoop] = {}
         self._generators = [one for one in objects if is_generator(one)]
 
@@ -273,6 +273,7 @@ class Run(ABC):
     ) -> Iterator[Any]:
         script = self._script
         self._require_whole_step("run.steps()")
+        self._accumulate = accumulate
         self._end_round()
         with script.open_loop() as loop:
             if loop.index == END:
@@ -434,7 +435,7 @@ class Run(ABC):
     def _split(self, counts: Sequence[int], microbatches: int) -> list[Span]:
         spans, start = list[Span](), 0
         for count in counts:
-            parts = min(-(-microbatches // len(counts)), count // self._min_examples)
+            parts = min(-(-microbatches // self._accumulate), count // self._min_examples)
             spans += Span(start, start + count).split(max(parts, 1) if self._splits_batches else 1)
             start += count
         return spans

@@ -210,6 +210,12 @@ class Summing(Trainer):
         return model(inputs["input_ids"]).logits[:, 0].logsumexp(1).sum()
 
 
+class Contrastive(Trainer):
+    def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+        rows = model(inputs["input_ids"]).logits[:, 1]
+        return torch.nn.functional.cross_entropy(rows @ rows.T, torch.arange(len(rows)))
+
+
 class Masking(Trainer):
     def training_step(self, model: Any, *arguments: Any) -> Any:
         loss = super().training_step(model, *arguments)
@@ -224,7 +230,11 @@ GRPOTrainer = type("GRPOTrainer", (Trainer,), {"__module__": "trl.trainer.grpo_t
     ("options", "message"),
     [
         ({"cls": Counting}, "changes Counting.calls"),
-        ({"cls": Summing}, "is a sum"),
+        ({"cls": Summing}, "is a sum .* keep the batches whole"),
+        (
+            {"cls": Contrastive, "per_device_train_batch_size": 16},
+            "depends on how the batch is split",
+        ),
         ({"cls": Masking}, "Masking .* uses .grad"),
         ({"cls": GRPOTrainer}, "GRPOTrainer .* generated samples"),
         ({"auto_find_batch_size": True, "optim": "lomo"}, "auto_find_batch_size .* lomo"),
