@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -29,7 +28,7 @@ from nodes.frameworks.jax.state import (
 from nodes.frameworks.jax.variables import Changes, are_equal, fold_in
 from nodes.frameworks.loop import Batch, ModelTensors, Run
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state.trees import is_user_file
+from nodes.frameworks.state.frames import user_frame
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import ParamserverError, UserError
 
@@ -268,9 +267,7 @@ class JaxRun(Run):
 
 def _arrays_of_script() -> dict[str, list[Any]]:
     """Return the JAX arrays in each variable of the script's innermost frame."""
-    frame, found = sys._getframe(), {}
-    while frame.f_back and not is_user_file(frame.f_code.co_filename):
-        frame = frame.f_back
+    frame, found = user_frame(), {}
     for name, value in {**frame.f_globals, **frame.f_locals}.items():
         with contextlib.suppress(TypeError, ValueError):  # JAX cannot sort the keys of every dict
             found[name] = [leaf for leaf in jax.tree.leaves(value) if isinstance(leaf, jax.Array)]

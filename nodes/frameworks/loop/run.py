@@ -33,7 +33,7 @@ from nodes.frameworks.loop.drift import is_due
 from nodes.frameworks.loop.rounds import LocalRounds, ModelTensors
 from nodes.frameworks.loop.script import END, Loop, script_of
 from nodes.frameworks.loop.sums import Gradients, Microbatch, add_metrics, means_of
-from nodes.frameworks.loop.variables import MicrobatchLoop, refuse_iterators
+from nodes.frameworks.loop.variables import MicrobatchLoop, refuse_iterators, variables_of_opening
 from nodes.frameworks.state import (
     Framework,
     advance_counters,
@@ -256,8 +256,9 @@ class Run(ABC):
                 self._enter(loop)
             if 0 < loop.index < len(values):
                 advance_counters(iterator(), loop.index)
+            needed = variables_of_opening()
             while loop.index < len(values):
-                script.mark((*loop.position, loop.index))
+                script.mark((*loop.position, loop.index), needed)
                 self.epoch, self._epochs_left = values[loop.index], len(values) - loop.index
                 try:
                     yield self.epoch

@@ -7,10 +7,10 @@ and the iteration of each open loop, so earlier places have smaller positions.
 
 For example, a script calls ``prepare`` and then runs a loop over epochs, with a loop over steps inside.
 The start of step 40 of epoch 3 has the position (1, 3, 0, 40). A worker that must join there starts the
-outer loop at epoch 3, and executes the code that opens that epoch, with the random numbers that the
-others had. It starts the inner loop at step 40, and only then loads the saved state. So the opening
-code has its effect on what is not saved, such as a resampled dataset, but not a second time on what is
-saved, such as a scheduler.
+outer loop at epoch 3, and executes the code that opens that epoch, with the random numbers and the
+small variables that the others had. It starts the inner loop at step 40, and only then loads the saved
+state. So the opening code has its effect on what is not saved, such as a resampled dataset, but not a
+second time on what is saved, such as a scheduler.
 
 The state is saved only at a *boundary*: at the first ``prepare``, and after a step. Between two passes
 over the data, a worker could not learn the state of a data loader's own generator.
@@ -31,6 +31,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import Group, LocalGroup, Total
 from nodes.frameworks.loop.drift import TIME_SHARE, Drift
 from nodes.frameworks.state import Framework, Generators, ScriptState, Snapshot, decode, encode
+from nodes.frameworks.state.frames import Changed
 from nodes.frameworks.worker import current_group
 from paramserver.errors import UserError
 
@@ -176,6 +177,8 @@ class Script:
         ):  # the script has left that loop, but kept its iterator
             self.loops.pop()
         loop = Loop(self._next_position())
+        if len(self.loops) == 1:
+            self.state.begin_loop()
         if self.is_catching_up:
             depth = len(loop.position)
             loop.index = self._target[depth] if self._target[:depth] == loop.position else END
@@ -220,16 +223,24 @@ class Script:
         self._forget((*loop.position, loop.index))
         loop.index, loop.children = loop.index + 1, 0
 
-    def mark(self, position: Position) -> None:
-        """Remember the random generators and simple variables here, or restore them to catch up."""
+    def mark(self, position: Position, needed: Changed | None = None) -> None:
+        """Remember the generators and some variables here, or restore them to catch up.
+
+        These are the simple values in ``run.state``, and those ``needed`` variables that are small.
+        """
         variables, marks = self.state.variables, self.progress.marks
         if not self.is_catching_up:
             simple = {k: v for k, v in variables.items() if isinstance(v, int | float | str)}
-            marks[position] = self.generators.get(), simple
+            marks[position] = (
+                self.generators.get(),
+                simple,
+                needed and self.state.pack_variables(needed)[0],
+            )
         elif position in marks:
             self.generators.set(marks[position][0])
             for name, value in marks[position][1].items():
                 variables[name] = value
+            self.state.load_variables(marks[position][2] or ())
 
     # Boundaries
 
@@ -278,12 +289,20 @@ class Script:
 
         Its successor needs them. Without the best loss, it would overwrite the best model.
         """
-        started, own = time.monotonic(), self.state.unshared and self.state.pack_unshared()
-        if own:
+        started, state, own, large = time.monotonic(), self.state, None, list[str]()
+        if state.unshared:
+            own, large = state.pack_variables(state.unshared)
+            state.unshared.clear()
             self._shares_at = started + (time.monotonic() - started + EXCHANGE_SECONDS) / TIME_SHARE
-        for data in self.exchange("the variables of the main worker", own or None).values():
-            if data and not own:
-                self.state.load_unshared(data)
+        workers = self.exchange("the variables of the main worker", own)
+        if large and len(workers) > 1:
+            raise UserError(
+                f"only the main worker has changed {large[0]}, which is too large to pass on to its "
+                "successors: change it in all workers, not under run.is_main"
+            )
+        for packed in workers.values():
+            if packed and own is None:
+                state.load_variables(packed)
 
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
         """Return every worker's ``value`` by the worker's name, with the main worker first."""

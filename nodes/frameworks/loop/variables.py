@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from nodes.frameworks.state import is_generator
-from nodes.frameworks.state.frames import values_of
+from nodes.frameworks.state.frames import Changed, scope_of, user_frame, values_of
 from nodes.frameworks.state.source import Flow, Variable, flow_of, loop_at
 from nodes.frameworks.state.trees import is_user_defined, is_user_file
 from paramserver.errors import UserError
@@ -79,11 +79,27 @@ class MicrobatchLoop:
                     )
 
 
+def variables_of_opening() -> Changed:
+    """Return the variables through which earlier epochs affect the code that opens an epoch.
+
+    That is the code up to ``run.steps``, in the loop that is starting. Examples are a generator from
+    which it draws, a list that it shuffles in place, and a factor that it decays.
+    """
+    flow, found = _flow(frame := user_frame()), Changed()
+    end = next((one.line for one in flow.reads if one.variable[-1] == "steps"), sys.maxsize)
+    for write, read in flow.writes.items():
+        if read in flow.reads and read.line <= end:
+            found[scope_of(frame, write.variable), write.variable] = write.kind != "write"
+    for read in (one for one in flow.reads if one.line <= end):
+        for length, value in enumerate(values_of(frame, read.variable), 1):
+            if is_generator(value):
+                found[scope_of(frame, name := read.variable[:length]), name] = True
+    return found
+
+
 def refuse_iterators() -> None:
     """Raise `UserError` if the loop over steps that is being resumed calls ``next`` on an iterator."""
-    frame = sys._getframe()
-    while frame.f_back and not is_user_file(frame.f_code.co_filename):
-        frame = frame.f_back
+    frame = user_frame()
     for write, read in _flow(frame).writes.items():
         if write.kind == "next" and read is not None:
             values = values_of(frame, write.variable)

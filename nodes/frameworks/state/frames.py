@@ -27,20 +27,23 @@ from typing import Any, NamedTuple
 import msgpack
 import xxhash
 
-from nodes.frameworks.state.framework import Framework
+from nodes.frameworks.state.framework import Framework, is_generator
 from nodes.frameworks.state.source import Variable
-from nodes.frameworks.state.trees import Packer, Unpacker, is_user_defined, is_user_file
+from nodes.frameworks.state.trees import CODE, Packer, Unpacker, is_user_defined, is_user_file
 from paramserver.errors import UserError
 
 MAX_ELEMENTS = 200_000
 """The most elements in a variable's containers. Walking through that many takes about 0.1 s."""
 MIN_BYTES = 64 << 20
 """A variable's tensors may have this size, or four times that of the registered objects if larger."""
+_NUMBERS = (bool, int, float)
 _MAX_DEPTH = 4
 _MAX_ENTRIES = 200
 
 Key = tuple[str, ...]
 """A module or function, the name of one of its variables, and any attributes below that."""
+Changed = dict[tuple[str, Variable], bool]
+"""Some variables, each after its `scope_of`, with True for those that are changed in place."""
 
 
 class _Mark(NamedTuple):
@@ -102,6 +105,23 @@ def _follow(namespace: Any, variable: Variable) -> Iterator[tuple[Any, str]]:
         yield entries, key
 
 
+def user_frame() -> types.FrameType:
+    """Return the innermost frame of the user's own code."""
+    frame = sys._getframe()
+    while frame.f_back and not is_user_file(frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame
+
+
+def scope_of(frame: types.FrameType, variable: Variable) -> str:
+    """Return the scope of a frame's variable for `places_of`. Any frame may reach an attribute."""
+    code, name = frame.f_code, variable[0]
+    if len(variable) > 1 or name in code.co_freevars:
+        return ""
+    is_local = name in code.co_varnames + code.co_cellvars
+    return f"{code.co_qualname}()" if is_local else str(frame.f_globals.get("__name__"))
+
+
 def values_of(frame: types.FrameType, variable: Variable) -> list[Any]:
     """Return the values of ``a``, ``a.b`` and ``a.b.c`` in a frame, as far as they exist."""
     namespace = frame.f_locals
@@ -141,11 +161,35 @@ def _write_back_all(scopes: dict[str, tuple[Any, types.FrameType]]) -> None:
     _release(scopes)
 
 
+class _Counters(dict[str, Any]):
+    """The numbers and generators of a class, module or closure. Assignments reach the original."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner, self._cells = owner, {}
+        entries = dict(vars(owner))
+        if closure := getattr(owner, "__closure__", None):
+            self._cells = dict(zip(owner.__code__.co_freevars, closure, strict=True))
+            with contextlib.suppress(ValueError):  # a cell may be empty
+                entries |= {name: cell.cell_contents for name, cell in self._cells.items()}
+        kept = (name for name, one in entries.items() if type(one) in _NUMBERS or is_generator(one))
+        super().__init__((name, entries[name]) for name in kept if not name.startswith("__"))
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in self._cells:
+            self._cells[name].cell_contents = value
+        elif self.get(name) != value:
+            setattr(self._owner, name, value)
+
+
 def _members(value: Any) -> dict[str, Any] | None:
     """Return the attributes or entries of a value that can be treated as variables of their own."""
     cls = type(value)
     if cls is dict:
         return value if len(value) <= _MAX_ENTRIES and set(map(type, value)) <= {str} else None
+    if cls in (type, types.FunctionType, types.ModuleType):
+        path = vars(value).get("__file__") if cls is types.ModuleType else None
+        is_own = is_user_file(path) if path else is_user_defined(value)
+        return (_Counters(value) or None) if is_own else None
     if str(cls.__module__).startswith("torch.utils.data"):
         names = ("generator", "sampler", "batch_sampler")  # what a loader carries from pass to pass
         return {name: vars(value)[name] for name in names if name in getattr(value, "__dict__", ())}
@@ -168,10 +212,22 @@ class FrameVariables:
         self._too_large: set[Key] = set()
         self._first = {key: mark for key, _, mark in self._walk(registered, first=True)}
 
+    def add_functions(self) -> None:
+        """Also watch the variables that have been given a function or class since ``prepare()``."""
+        for scope, (namespace, _) in (scopes := _scopes()).items():
+            for name, value in namespace.items():
+                if isinstance(value, CODE) and (scope, name) not in self._first:
+                    self._first[scope, name] = mark = _Mark(id(value), None, None)
+                    if _members(value) is None:
+                        code = self._fingerprint({}, {}, (scope, name), value)
+                        self._first[scope, name] = mark._replace(fingerprint=code)
+        _release(scopes)
+
     def pack(self, packer: Packer, registered: dict[Hashable, int]) -> list[Any]:
         """Return the key and the node of each changed variable, and whether it is the same object.
 
         An unchanged number is listed without a node, because a joining worker may have changed it.
+        Of a tensor that is too large, only PyTorch's count of the writes to it is listed.
         """
         entries: list[Any] = []
         for key, value, now in self._walk(registered):
@@ -181,6 +237,8 @@ class FrameVariables:
                 entries.append([key, node, now.identity == first.identity])
             elif now.number is not None:
                 entries.append([key, None, None])
+            elif now.fingerprint is None and (writes := self._writes(value)):
+                entries.append([key, writes, None])
         return entries
 
     def load(self, entries: list[Any], unpacker: Unpacker, *, final: bool) -> None:
@@ -200,7 +258,13 @@ class FrameVariables:
             is_path = isinstance(own, str | os.PathLike) and os.path.isabs(own)
             if own is not None and (is_path or not final):
                 continue
-            if same is None:
+            if same is None and node:
+                if final and own is not None and self._writes(own) != node:
+                    raise UserError(
+                        f"the skipped steps have changed {'.'.join(key[1:])}, which is too large to "
+                        "be saved by itself: pass it to prepare()"
+                    )
+            elif same is None:
                 first = self._first.get(tuple(key))
                 namespace[name] = own if first is None or first.number is None else first.number
             else:
@@ -211,6 +275,11 @@ class FrameVariables:
                     if final and name in namespace:
                         raise
         _write_back_all(scopes)
+
+    def _writes(self, value: Any) -> int:
+        with contextlib.suppress(RuntimeError):  # a tensor of inference mode has no count
+            return getattr(value, "_version", 0) if self._framework.is_tensor(value) else 0
+        return 0
 
     def _walk(
         self, registered: dict[Hashable, int], *, first: bool = False
@@ -224,7 +293,7 @@ class FrameVariables:
             before, members = self._first.get(key), _members(value)
             known = before is not None and before[:2] == (id(value), None)
             in_parts = known or (first and members is not None and members is not value)
-            number = value if type(value) in (bool, int, float) else None
+            number = value if type(value) in _NUMBERS else None
             now = _Mark(id(value), None if in_parts else fingerprint(key, value), number)
             if now == before and number is None and value is not None:
                 unchanged.add(id(value))

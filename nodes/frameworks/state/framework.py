@@ -128,6 +128,12 @@ class Framework:
             into.load_state_dict(tree)
         return into
 
+    def extend(self, kind: str, tree: Any, into: Any) -> None:
+        """Before the final `restore`, give an object the parts that the skipped code has added."""
+
+    def begin_loop(self) -> None:
+        """Note that the script's set-up has ended, and an outermost loop begins."""
+
     def frozen(self, value: Any) -> Mapping[str, Any]:
         """Return the parameters of a model that are not trained, by name."""
         return {}

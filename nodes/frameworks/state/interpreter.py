@@ -19,9 +19,9 @@ import sys
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from nodes.frameworks.state.frames import write_back
+from nodes.frameworks.state.frames import Changed, scope_of, write_back
 from nodes.frameworks.state.framework import Generators
-from nodes.frameworks.state.source import Variable, flow_of, lines_of, parse
+from nodes.frameworks.state.source import flow_of, lines_of, parse
 from nodes.frameworks.state.trees import is_user_file
 from paramserver.errors import UserError
 
@@ -103,9 +103,7 @@ def _advance(wrapper: Any, inner: object, count: int) -> bool:
     return True
 
 
-def isolate_branch(
-    frame: FrameType, generators: Generators, changed: dict[tuple[str, Variable], bool]
-) -> None:
+def isolate_branch(frame: FrameType, generators: Generators, changed: Changed) -> None:
     """Restore the generators when ``frame`` leaves the code that its current ``if`` guards.
 
     Call this while the frame tests a value that is true only in the main worker. It does nothing in
@@ -115,8 +113,7 @@ def isolate_branch(
     Args:
         frame: The frame.
         generators: The shared generators.
-        changed: Receives each variable that the code changes for later use, with its scope as
-            `frames.places_of` takes it. The value is True if the change is in place.
+        changed: Receives each variable that the code changes for later use.
     """
     if sys.gettrace() is not None or not (
         lines := _guarded_lines(frame.f_code, frame.f_code.co_filename, frame.f_lasti)
@@ -139,19 +136,14 @@ def isolate_branch(
     sys.settrace(getattr)
 
 
-def _lasting_writes(frame: FrameType, lines: range) -> dict[int, dict[tuple[str, Variable], bool]]:
+def _lasting_writes(frame: FrameType, lines: range) -> dict[int, Changed]:
     """Return for each line the variables that it changes, and that may be read after ``lines``."""
-    code, found = frame.f_code, dict[int, Any]()
-    writes = flow_of(code.co_filename, frame.f_lineno, lines).writes
+    found: dict[int, Any] = {}
+    writes = flow_of(frame.f_code.co_filename, frame.f_lineno, lines).writes
     assigned = {one.variable[0] for one in writes if one.kind == "write" and not one.variable[1:]}
     for (variable, line, kind), read in writes.items():
-        is_attribute = len(variable) > 1 and variable[0] not in assigned
-        is_local = variable[0] in code.co_varnames + code.co_cellvars
-        scope = f"{code.co_qualname}()" if is_local else frame.f_globals.get("__name__", "")
-        if read is not None or is_attribute:
-            is_anywhere = is_attribute or variable[0] in code.co_freevars
-            key = "" if is_anywhere else scope, variable
-            found.setdefault(line, {})[key] = kind != "write"
+        if read is not None or (len(variable) > 1 and variable[0] not in assigned):
+            found.setdefault(line, {})[scope_of(frame, variable), variable] = kind != "write"
     return found
 
 

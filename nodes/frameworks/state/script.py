@@ -8,6 +8,7 @@ is stored once, as bytes, under a number. Tensors are written and read one at a 
 from __future__ import annotations
 
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Hashable, ItemsView, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,17 +18,16 @@ import msgpack
 import numpy as np
 import xxhash
 
-from nodes.frameworks.state.frames import FrameVariables, places_of
+from nodes.frameworks.state.frames import MAX_ELEMENTS, Changed, FrameVariables, places_of
 from nodes.frameworks.state.framework import NUMPY, Bytes, Framework, Generators, Layout
-from nodes.frameworks.state.source import Variable
 from nodes.frameworks.state.trees import Packer, Unpacker, decode, encode
 from paramserver.checkpoint import MappedTensors, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
 _METADATA = {"paramserver.script_state": "1"}
 """The format's version."""
-MAX_SHARED_BYTES = 32 << 20
-"""The most that the main worker passes on of the variables that it alone has changed."""
+MAX_VARIABLE_BYTES = 32 << 20
+"""The most bytes that `ScriptState.pack_variables` returns."""
 _SAFETENSORS_TYPES = {
     **{
         f"{kind}{bits}": f"{kind[0].upper()}{bits}"
@@ -114,7 +114,7 @@ class ScriptState:
 
     def __init__(self, framework: Framework) -> None:
         self.variables = Variables(framework)
-        self.unshared: dict[tuple[str, Variable], bool] = {}
+        self.unshared: Changed = {}
         self._framework = framework
         self._objects: dict[int, tuple[str, Callable[[], Any]]] = {}
         self._registrations = 0
@@ -218,6 +218,7 @@ class ScriptState:
 
         tree, living = snapshot.tree, self._living()
         unpacker = Unpacker(self._framework, fetch, [value for _, value in living.values()])
+        unpacker.is_final = final
         saved = {key: label for key, label, latest, _ in tree["objects"] if latest}
         own = {key: living[key][0] for key in self._latest}
         if final and saved != own:
@@ -270,45 +271,57 @@ class ScriptState:
             if label.startswith("run.state."):
                 vars(self.variables)[label.removeprefix("run.state.")] = value
 
-    def pack_unshared(self) -> bytes:
-        """Return the `unshared` variables for `load_unshared`, except those that cannot be saved.
+    def begin_loop(self) -> None:
+        """Note the functions and hooks of the script's set-up, since an outermost loop begins."""
+        self._framework.begin_loop()
+        if self._frames:
+            self._frames.add_functions()
 
-        Raises:
-            UserError: They are too large.
+    def pack_variables(self, variables: Changed) -> tuple[list[bytes], list[str]]:
+        """Return some variables for `load_variables`, and the names of those that are too large.
+
+        A variable is left out if it has no value or cannot be saved, or if it refers to the tensors of
+        a registered object: a copy would not be trained.
         """
-        framework, entries, size = self._framework, [], 0
-        packer = Packer(framework, lambda tensor, _: framework.to_bytes(tensor).data)
-        with places_of(list(self.unshared)) as places:
-            for (key, in_place), place in zip(self.unshared.items(), places, strict=True):
-                if place is not None and place[1] in place[0]:
-                    with contextlib.suppress(UserError):
-                        entries.append(
-                            msgpack.packb([key, in_place, packer.pack(place[0][place[1]], "")])
-                        )
-                        size += len(entries[-1])
-                if size > MAX_SHARED_BYTES:
-                    raise UserError(
-                        f"only the main worker has changed {key[1][-1]}, which is too large to pass "
-                        "on to its successors: change it in all workers, not under run.is_main"
-                    )
-        self.unshared.clear()
-        return bytes(msgpack.packb(entries))
+        framework, entries, large, left = self._framework, list[bytes](), [], MAX_VARIABLE_BYTES
 
-    def load_unshared(self, data: bytes) -> None:
-        """Adopt the main worker's `pack_unshared`."""
-        entries = [msgpack.unpackb(entry) for entry in msgpack.unpackb(data)]
-        templates = [value for _, value in self._living().values()]
-        unpacker = Unpacker(self._framework, templates=templates)
+        registered = functools.cache(self._sizes)
+
+        def store(tensor: Any, name: str) -> Any:
+            nonlocal left
+            if framework.address(tensor) in registered():
+                raise UserError(name)
+            if (left := left - framework.layout(tensor).size) < 0:
+                raise OverflowError(name)
+            return framework.to_bytes(tensor).data
+
+        with places_of(list(variables)) as places:
+            for (key, in_place), place in zip(variables.items(), places, strict=True):
+                before = left
+                try:
+                    if place is not None and place[1] in place[0]:
+                        node = Packer(framework, store, limit=MAX_ELEMENTS).pack(
+                            place[0][place[1]], ""
+                        )
+                        entries.append(msgpack.packb([key, in_place, node]))
+                except (OverflowError, UserError) as error:
+                    large += [key[1][-1]] * isinstance(error, OverflowError)
+                    left = before
+        return entries, large
+
+    def load_variables(self, packed: Sequence[bytes]) -> None:
+        """Adopt the variables of another worker's `pack_variables`."""
+        entries = [msgpack.unpackb(entry) for entry in packed]
+        unpacker = Unpacker(self._framework, templates=[one for _, one in self._living().values()])
         with places_of([key for key, _, _ in entries]) as places:
             for (_, in_place, node), place in zip(entries, places, strict=True):
-                if place is not None:
-                    owner, name = place
-                    with contextlib.suppress(
-                        UserError
-                    ):  # such as an optimizer of the main worker's own
-                        owner[name] = unpacker.unpack(
-                            node, owner.get(name) if in_place else None, name
-                        )
+                owner, name = place or ({}, "")
+                own = owner.get(name) if in_place else None
+                with contextlib.suppress(UserError):  # this worker cannot create the object
+                    if type(own) is list:  # whose items may be views of the data set
+                        own[:] = unpacker.unpack(node, None, name)
+                    else:
+                        owner[name] = unpacker.unpack(node, own, name)
 
     def _leaves(self) -> dict[str, Any]:
         framework, found = self._framework, {}

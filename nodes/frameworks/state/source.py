@@ -19,6 +19,8 @@ Variable = tuple[str, ...]
 """A name, followed by attributes and by string keys. ``self.sums["loss"]`` is (self, sums, [loss])."""
 
 _UPDATES = {"append", "extend", "insert", "update", "add", "add_batch", "add_", "mul_", "lerp_"}
+_MOVES = {"to", "cuda", "cpu", "train", "eval"}
+"""With these methods, ``x = x.to(device)`` gives ``x`` no new value."""
 _CLOCKS = {"time", "perf_counter", "monotonic", "now"}
 _SCOPES = (ast.FunctionDef, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 
@@ -147,6 +149,10 @@ def _accesses(nodes: Iterable[Any], functions: dict[str, Any]) -> Iterator[Acces
         parts = sorted(ast.iter_child_nodes(node), key=lambda part: part not in first)
         found = list(_accesses(parts, functions))
         match node:
+            case ast.Assign([target], ast.Call(ast.Attribute(owner, name))) if (
+                name in _MOVES and _variable(target) == _variable(owner) != ()
+            ):
+                found.pop()
             case ast.AugAssign(target) if variable := _variable(target):
                 found.insert(0, Access(variable, node.lineno, "read"))
             case ast.Subscript(owner) if stores and (variable := _variable(owner)):
@@ -155,6 +161,10 @@ def _accesses(nodes: Iterable[Any], functions: dict[str, Any]) -> Iterator[Acces
                 ast.Call(ast.Attribute(owner, name), [], [_, *_]) as call
             ) if name in _UPDATES and (variable := _variable(owner)):
                 found.append(Access(variable, call.lineno, "update"))
+            case ast.Expr(
+                ast.Call(ast.Name("shuffle") | ast.Attribute(attr="shuffle"), [items])
+            ) if variable := _variable(items):
+                found.append(Access(variable, node.lineno, "update"))
             case ast.Call(ast.Name("next"), [iterator, *_]) if variable := _variable(iterator):
                 found.append(Access(variable, node.lineno, "next"))
             case ast.Call(ast.Name(name) | ast.Attribute(ast.Name("self"), name)) if (

@@ -29,6 +29,7 @@ import numpy as np
 from nodes.frameworks.state.framework import LOCAL, Bytes, Framework, Layout
 from paramserver.errors import UserError
 
+CODE = (type, types.FunctionType, types.MethodType, functools.partial)
 _SCALARS = (type(None), bool, int, float, str, bytes)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque, bytearray)
 _MAPPINGS = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
@@ -158,7 +159,7 @@ class Packer:
             return "enum", _name(cls), [("", value.value)]
         if captured := self._framework.capture(value):
             return "object", [captured[0], self._framework.label(value)], [("", captured[1])]
-        if isinstance(value, type | types.FunctionType | types.MethodType | functools.partial):
+        if isinstance(value, CODE):
             return "code", _name(value), []
         if isinstance(value, _SEQUENCES):
             items = sorted(value, key=repr) if isinstance(value, set | frozenset) else value
@@ -198,6 +199,9 @@ class Unpacker:
             It returns the tensor's bytes, or None to keep the existing tensor. By default, the
             packer has stored the bytes themselves.
         templates: Objects that may be copied if an object of their class is missing.
+
+    Attributes:
+        is_final: False if the script may yet add parts to the objects; see `Framework.extend`.
     """
 
     def __init__(
@@ -209,7 +213,7 @@ class Unpacker:
         self._framework, self._fetch, self._templates = framework, fetch, templates
         self._done: dict[int, Any] = {}
         self._taken: set[Hashable] = set()
-        self._overwrite = True
+        self._overwrite = self.is_final = True
 
     def unpack(self, node: Any, into: Any, name: str, *, overwrite: bool | None = None) -> Any:
         """Return a node's tree, reusing the parts of ``into`` that have the right type and shape.
@@ -292,6 +296,8 @@ class Unpacker:
         own = None if into is None else self._framework.capture(into)
         tree = self.unpack(children[0], own and own[1], name, overwrite=True)
         try:
+            if self.is_final and into is not None:
+                self._framework.extend(kind, tree, into)
             restored = self._framework.restore(kind, tree, into)
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
             reason = " ".join(str(error).split())[:500]

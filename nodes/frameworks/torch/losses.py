@@ -51,6 +51,16 @@ def analyze(loss: Any) -> Divisor:
     return first._replace(is_mean=is_mean, is_mixed=is_mixed)
 
 
+def leaves_of(loss: Any) -> list[Any]:
+    """Return the tensors that get a gradient from a loss."""
+    nodes, seen = [loss.grad_fn], set()
+    for node in nodes:
+        new = [one for one in dict.fromkeys(_inputs(node)) if one not in seen]
+        nodes += new
+        seen.update(new)
+    return [node.variable for node in nodes if _name(node) == "AccumulateGrad"]
+
+
 def _name(node: Any) -> str:
     return type(node).__name__
 

@@ -20,7 +20,7 @@ from nodes.frameworks.state import is_generator
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
-from nodes.frameworks.torch.losses import analyze, terms_of
+from nodes.frameworks.torch.losses import analyze, leaves_of, terms_of
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH
 from paramserver.config import MAX_MICROBATCHES
@@ -28,6 +28,8 @@ from paramserver.errors import ParamserverError, UserError
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
+WATCHED_STEPS = 16
+"""For so many steps, the run checks that the script trains no tensor that it has not registered."""
 
 
 def prepare(
@@ -80,6 +82,9 @@ class TorchRun(Run):
         self, objects: Sequence[Any], microbatches: int | None, limit: int | None, row_slices: int
     ) -> None:
         self._objects, self._hooks = objects, contextlib.ExitStack()
+        self._unknown: dict[
+            int, tuple[Any, Any]
+        ] = {}  # what else gets a gradient, with some values
         self._optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
         self._scalers = [one for one in objects if isinstance(one, torch.amp.GradScaler)]
         self._find_tensors()
@@ -189,6 +194,9 @@ class TorchRun(Run):
                     "batch is split: give each its own loop over the batch, or pass microbatches=N to "
                     "prepare() to accumulate over N fixed parts"
                 )
+        if not self.step:
+            unknown = (one for one in leaves_of(loss) if one not in self._names)
+            self._unknown |= {id(one): (weakref.ref(one), _sample(one)) for one in unknown}
         value = loss.detach().reshape(()).float()
         if scaler := next((one for one in self._scalers if one.is_enabled()), None):
             value = value / scaler._get_scale_async()
@@ -210,6 +218,18 @@ class TorchRun(Run):
     def _gradients(self) -> TorchGradients:
         if self._optimized != self._count_optimized():
             self._find_tensors()
+        for key, (reference, values) in list(self._unknown.items()):
+            if (
+                (tensor := reference()) is None
+                or tensor in self._names
+                or self.step > WATCHED_STEPS
+            ):
+                del self._unknown[key]
+            elif not torch.equal(_sample(tensor), values):
+                raise UserError(
+                    f"the script trains a tensor of shape {list(tensor.shape)} whose gradients the "
+                    "run does not add up: pass it or its model to prepare()"
+                )
         self._collecting = GradientsWithRows(
             self._tables,
             self._optimizers,
@@ -332,6 +352,10 @@ def _refuse_split_sequences(name: str, run: TorchRun, module: Any, inputs: Seque
                 "sequences: give the run batches with the examples in their first dimension, and "
                 "transpose them in the loop over the batch"
             )
+
+
+def _sample(tensor: Any) -> Any:
+    return tensor.detach().to_dense().reshape(-1)[:256].nan_to_num()
 
 
 def _device_name(device: Any) -> str:

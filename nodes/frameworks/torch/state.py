@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 from collections.abc import Hashable, Mapping
 from typing import Any
 
@@ -21,6 +22,7 @@ from nodes.frameworks.torch.row_sources import RunRows
 MAX_ENTRIES = 1000
 """A module's list or dict with more entries is taken for set-up, such as a vocabulary."""
 _NUMBERS = (bool, int, float, type(None))
+_HOOKS = ("forward", "forward_pre", "backward", "backward_pre")
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 
 
@@ -78,7 +80,7 @@ def _like(parameter: Any, tensor: Any) -> Any:
 class _Torch(Framework):
     """See `Framework`."""
 
-    format = "pt"
+    format, first_hook = "pt", sys.maxsize
 
     def is_tensor(self, value: object) -> bool:
         if not issubclass(type(value), torch.Tensor):
@@ -180,6 +182,15 @@ class _Torch(Framework):
             return super().restore(kind, tree, into)
         return into
 
+    def extend(self, kind: str, tree: Any, into: Any) -> None:
+        for group in tree["param_groups"][len(into.param_groups) :] if kind == "optimizer" else ():
+            added = [tree["parameters"][index] for index in group["params"]]
+            if all(isinstance(one, torch.nn.Parameter) for one in added):  # of a loaded model
+                into.add_param_group({"params": added})
+
+    def begin_loop(self) -> None:
+        self.first_hook = torch.utils.hooks.RemovableHandle.next_id
+
     def frozen(self, value: Any) -> Mapping[str, Any]:
         if not isinstance(value, torch.nn.Module):
             return {}
@@ -221,6 +232,15 @@ def _is_data(value: Any, depth: int = 0) -> bool:
     return type(value) in _NUMBERS or isinstance(value, np.number) or is_generator(value)
 
 
+def _signature(module: Any) -> str:
+    """Describe what cannot be loaded: a module's class, and the hooks that the loop has given it."""
+    tables = [getattr(module, f"_{kind}_hooks", None) for kind in _HOOKS]
+    tables += [getattr(one, "_backward_hooks", None) for one in module.parameters(recurse=False)]
+    hooks = [one for table in tables if table for one in table.items()]
+    count = sum(key >= TORCH.first_hook and is_user_defined(hook) for key, hook in hooks)
+    return type(module).__name__ + f" with {count} hooks from the loop" * bool(count)
+
+
 def _attributes(module: Any) -> dict[str, Any]:
     """Return the plain attributes that a loop may change, such as a dropout rate or a pruning mask."""
     is_own, found = is_user_defined(type(module)), dict[str, Any]()
@@ -228,7 +248,7 @@ def _attributes(module: Any) -> dict[str, Any]:
         is_private = key in _INTERNAL or (key.startswith("_") and not is_own)
         if type(value) in (bool, int, float) or (not is_private and _is_data(value)):
             found[key] = value
-    return found | {"training": module.training, "(class)": type(module).__name__}
+    return found | {"training": module.training, "(class)": _signature(module)}
 
 
 def _capture_module(module: Any) -> dict[str, Any]:
@@ -263,8 +283,8 @@ def _restore_module(module: Any, tree: Any) -> None:
     own.update({names.get(name, name): value for name, value in state.items()})
     module.load_state_dict(own)
     for (name, one), attributes in zip(module.named_modules(), local["attributes"], strict=True):
-        if (cls := attributes.pop("(class)")) != type(one).__name__:
-            raise TypeError(f"{name} is a {type(one).__name__} here, but a {cls} there")
+        if (cls := attributes.pop("(class)")) != _signature(one):
+            raise TypeError(f"{name} is a {_signature(one)} here, but a {cls} there")
         for key, value in attributes.items():
             own = getattr(one, key, None)
             if own is not value and not (type(own) is type(value) in _NUMBERS and own == value):
@@ -280,7 +300,10 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     for index, parameter in parameters.items():
         if saved[index].shape != parameter.shape:
             raise ValueError(f"parameter {index} has the shape {list(saved[index].shape)} there")
-        parameter.detach().copy_(saved[index])
+        if saved[index].data_ptr() != parameter.data_ptr():  # it has been loaded in place
+            raise ValueError(
+                f"parameter {index} is another tensor there, as if a layer was replaced"
+            )
         # load_state_dict has converted all state to the parameter's type, which may round it.
         for key, value in state["state"].get(index, {}).items():
             if isinstance(value, torch.Tensor):
@@ -289,4 +312,4 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     _restore_gradients(parameters, local)
 
 
-TORCH: Framework = _Torch()
+TORCH = _Torch()

@@ -146,6 +146,15 @@ def test_an_optimizer_of_unregistered_parameters_is_refused() -> None:
             optimizer.step()
 
 
+def test_an_unregistered_tensor_that_is_trained_by_hand_is_refused() -> None:
+    run, scale = prepare(model := mlp()), torch.ones(4, requires_grad=True)
+    with pytest.raises(UserError, match=r"shape \[4\] .* prepare\(\)"):  # noqa: PT012
+        for batch in run.steps(loader()):
+            for x, y in batch:
+                run.backward(cross_entropy(model(x) * scale, y))
+            scale.data -= scale.grad
+
+
 def test_divergence_names_a_parameter() -> None:
     data = DataLoader(torch.full((16, 6), torch.nan), 4)
     with pytest.raises(ParamserverError, match=r"diverged: Sequential.0.weight"):

@@ -190,3 +190,38 @@ def test_a_fused_optimizer_continues_in_the_format_channels_last(tmp_path: Path)
     step(*donor)
     step(*joiner)
     assert torch.equal(models[0].weight, models[1].weight)
+
+
+CHANGES = {
+    "layer was replaced": lambda model: model.add_module("0", nn.Linear(2, 2)),
+    "a Tanh there": lambda model: model.add_module("1", nn.Tanh()),
+    "1 hooks from the loop": lambda model: model[0].weight.register_hook(lambda grad: -grad),
+}
+
+
+@pytest.mark.parametrize("message", CHANGES)
+def test_a_skipped_change_that_is_no_state_is_refused(message: str, tmp_path: Path) -> None:
+    models = [nn.Sequential(nn.Linear(2, 2), nn.ReLU()) for _ in range(2)]
+    optimizers = [optim.SGD(model.parameters()) for model in models]
+    donor, joiner = map(registered, models, optimizers)
+    models[0].register_forward_hook(lambda *_: None)  # as the main worker may, to log something
+    donor.begin_loop()
+    transfer(donor, joiner, tmp_path)
+    CHANGES[message](models[0])
+    with pytest.raises(UserError, match=message):
+        transfer(donor, joiner, tmp_path)
+
+
+def test_a_changed_tensor_that_is_too_large_to_be_carried_is_refused(tmp_path: Path) -> None:
+    def script(*, joins: bool) -> None:
+        bank = torch.zeros(99)
+        state = registered(nn.Linear(1, 1))
+        if joins:
+            state.load(Snapshot(tmp_path / "state", TORCH), final=True)
+        bank[0] = 1
+        state.save(tmp_path / "state", None)
+
+    with mock.patch("nodes.frameworks.state.frames.MIN_BYTES", 0):
+        script(joins=False)
+        with pytest.raises(UserError, match="changed bank"):
+            script(joins=True)

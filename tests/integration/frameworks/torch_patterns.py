@@ -522,7 +522,7 @@ def gradual_unfreezing(prepare: Any) -> Any:
     model[0].requires_grad_(False)
     optimizer = SGD(model[2].parameters(), 0.1, momentum=0.9)
     run = prepare(model, optimizer)
-    for epoch in run.epochs(2):
+    for epoch in run.epochs(4):
         if epoch == 1:
             optimizer.add_param_group({"params": model[0].requires_grad_().parameters()})
         for batch in run.steps(data):
@@ -560,6 +560,31 @@ def attributes_and_functions_that_an_early_epoch_changes(prepare: Any) -> Any:
                 model[0].weight.data *= model.mask
         if epoch == 0:
             model.mask, model.task, loss = model[0].weight > 0, "pruned", squared
+    return model.state_dict()
+
+
+@pattern
+def an_epochs_opening_depends_on_the_earlier_ones(prepare: Any) -> Any:
+    class Schedule:
+        rate = 0.1
+
+    def count() -> int:
+        nonlocal calls
+        return (calls := calls + 1)
+
+    model, (x, y), calls = mlp(), loader().dataset.tensors, 0
+    optimizer, rng, order = SGD(model.parameters()), random.Random(0), list(range(41))
+    run, factor = prepare(model, optimizer), 1.0
+    for _ in run.epochs(4):
+        rng.shuffle(order)
+        factor, model = 0.9 * factor, model.float()
+        for batch in run.steps(DataLoader(TensorDataset(x * factor, y), 20, sampler=order[:40])):
+            optimizer.zero_grad()
+            for microbatch in batch:
+                run.backward(classify(model, microbatch))
+            optimizer.param_groups[0]["lr"] = Schedule.rate / count()
+            optimizer.step()
+        Schedule.rate *= 2
     return model.state_dict()
 
 

@@ -75,6 +75,7 @@ def test_what_has_seen_only_some_microbatches_is_refused(
         {"after": "for x in batch: run.backward(0, x[0])"},
         {"inside": "x /= 2; loss += 1; terms = []; terms.append(loss)"},
         {"inside": "total += time.time() - 1", "after": "print(total)"},
+        {"inside": "if total: hidden = hidden.to(x.device)"},
         {"inside": "seen.append(x)  # per worker"},
     ],
 )
