@@ -18,22 +18,19 @@ from nodes.frameworks.jax.gradients import JaxGradients, Structure
 from nodes.frameworks.jax.state import (
     JAX,
     Params,
-    is_key,
     is_kind,
     is_mutable,
     is_variable,
     named_leaves,
     value_of,
 )
-from nodes.frameworks.jax.variables import Changes, are_equal, fold_in
-from nodes.frameworks.loop import Batch, ModelTensors, Run
+from nodes.frameworks.jax.variables import Changes, fold_in
+from nodes.frameworks.loop import Batch, ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state.frames import user_frame
-from paramserver.config import MAX_MICROBATCHES
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import UserError
 
-TOLERANCE, HALF_TOLERANCE = 1e-3, 3e-2
-"""The relative difference between two results that is put down to rounding; also for 16 bits."""
+TOLERANCE = 1e-3
+"""The relative difference between two losses that is put down to rounding."""
 
 
 def prepare(
@@ -74,8 +71,7 @@ def prepare(
             state.params, state.opt_state = update(state.params, state.opt_state, run.grads)
         ```
     """
-    if microbatches is not None and not 0 < microbatches <= MAX_MICROBATCHES:
-        raise UserError(f"microbatches must be from 1 to {MAX_MICROBATCHES}, not {microbatches}")
+    check_sizes(microbatches, max_microbatch_size)
     for one in objects:
         if not is_mutable(one) and (JAX.is_tensor(one) or not jax.tree_util.all_leaves([one])):
             raise UserError(
@@ -171,7 +167,7 @@ class JaxRun(Run):
         """Execute a loop's body twice on one microbatch, when this worker first comes to that loop.
 
         The worker thus learns the gradient's structure, which it needs even if it gets no microbatch.
-        And since both executions get the same input, whatever differs between their results is carried
+        And since both executions get the same input, a difference between their losses is carried
         from one microbatch to the next, and would depend on the number of workers.
         """
         if (loop := (place, self._passes)) in self._structures:
@@ -179,14 +175,17 @@ class JaxRun(Run):
             return
         self._structure = None
         for span in self._spans(batch.sizes):  # the body may skip some microbatches
-            gradients, results = self._gradients(), []
+            gradients, losses = self._gradients(), []
             part = self._pieces(self.step, span, batch.sizes)[0]
             for _ in range(2):
                 done = yield from batch.probe(part, gradients)
-                results.append(
-                    {**_arrays_of_script(), "the loss": [np.float32(done.means + done.sums)]}
+                losses.append(float(done.means + done.sums))
+            if abs(losses[0] - losses[1]) > TOLERANCE * abs(losses[0]):
+                raise UserError(
+                    "the loss depends on the microbatches that this worker has computed before: use "
+                    "run.key for random numbers and aux= for batch statistics, and pass all NNX "
+                    "objects to prepare()"
                 )
-            _refuse_carried(*results)
             if gradients.structure is not None:
                 self._require_state_for(gradients.structure)
                 break
@@ -256,45 +255,8 @@ class JaxRun(Run):
     def _scalar(self, value: float) -> Any:
         return jnp.asarray(value)
 
-    def _check_finite(self) -> None:
-        for name, leaf in self._parameters().items():
-            if not jnp.isfinite(leaf).all():
-                raise ParamserverError(
-                    f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
-                    "learning rate, or pass weight= if a microbatch can have nothing to average"
-                )
-
-
-def _arrays_of_script() -> dict[str, list[Any]]:
-    """Return the JAX arrays in each variable of the script's innermost frame."""
-    frame, found = user_frame(), {}
-    for name, value in {**frame.f_globals, **frame.f_locals}.items():
-        with contextlib.suppress(TypeError, ValueError):  # JAX cannot sort the keys of every dict
-            found[name] = [leaf for leaf in jax.tree.leaves(value) if isinstance(leaf, jax.Array)]
-    return found
-
-
-def _refuse_carried(first: dict[str, list[Any]], second: dict[str, list[Any]]) -> None:
-    for name, arrays in first.items():
-        others = second.get(name, [])
-        if len(arrays) == len(others) and not all(map(_is_close, arrays, others)):
-            raise UserError(
-                f"{name} depends on the microbatches that this worker has computed before: use "
-                "run.key for random numbers, run.log() for metrics and aux= for batch statistics, "
-                "and pass all NNX objects to prepare()"
-            )
-
-
-def _is_close(first: Any, second: Any) -> bool:
-    if first is second:
-        return True
-    if first.shape != second.shape or (isinstance(first, jax.Array) and first.is_deleted()):
-        return False
-    if is_key(first) or not jnp.issubdtype(first.dtype, np.floating):
-        return are_equal([first, second])
-    tolerance = TOLERANCE if first.dtype.itemsize > 2 else HALF_TOLERANCE
-    first, second = (np.nan_to_num(np.float32(one), posinf=0, neginf=0) for one in (first, second))
-    return bool(np.abs(first - second).max(initial=0) <= tolerance * np.abs(first).max(initial=0))
+    def _diverged(self) -> Iterator[str]:
+        return (name for name, leaf in self._parameters().items() if not jnp.isfinite(leaf).all())
 
 
 def _device_name() -> str:

@@ -14,7 +14,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 
 from nodes.frameworks.loop.batch import Batch
 from nodes.frameworks.loop.rounds import ModelTensors
-from nodes.frameworks.loop.run import Run
+from nodes.frameworks.loop.run import Run, check_sizes
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 
-__all__ = ["Batch", "Gradients", "Microbatch", "ModelTensors", "Run", "SubtreeSum"]
+__all__ = ["Batch", "Gradients", "Microbatch", "ModelTensors", "Run", "SubtreeSum", "check_sizes"]

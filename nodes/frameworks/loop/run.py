@@ -43,7 +43,8 @@ from nodes.frameworks.state import (
     isolate_branch,
 )
 from paramserver.base import Span
-from paramserver.errors import UserError
+from paramserver.config import MAX_MICROBATCHES
+from paramserver.errors import ParamserverError, UserError
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,14 @@ EVALUATED_PER_MICROBATCH = 8
 """A collective of `Run.evaluate` has this many batches for each microbatch of a step."""
 CHECKPOINT_AFTER = 30.0
 """Outside `Run.epochs`, a loop over steps ends with a checkpoint if it has lasted this many seconds."""
+
+
+def check_sizes(microbatches: int | None, max_microbatch_size: int | None) -> None:
+    """Raise `UserError` if one of these arguments of ``prepare`` is out of range."""
+    if microbatches is not None and not 0 < microbatches <= MAX_MICROBATCHES:
+        raise UserError(f"microbatches must be from 1 to {MAX_MICROBATCHES}, not {microbatches}")
+    if max_microbatch_size is not None and max_microbatch_size < 1:
+        raise UserError(f"max_microbatch_size must be at least 1, not {max_microbatch_size}")
 
 
 class Iterations(Generic[T]):
@@ -124,8 +133,6 @@ class Run(ABC):
         seed: int,
         max_microbatch_size: int | None = None,
     ) -> None:
-        if max_microbatch_size is not None and max_microbatch_size < 1:
-            raise UserError(f"max_microbatch_size must be at least 1, not {max_microbatch_size}")
         self._script = script = script_of(framework)
         self._description, self._max_examples = description, max_microbatch_size
         self._min_examples = 1 + description.uses_batch_statistics
@@ -484,6 +491,13 @@ class Run(ABC):
         if len(set(total.workers.values())) > 1:
             self._compare({k: decode(v, script.framework) for k, v in total.workers.items()})
 
+    def _check_finite(self) -> None:
+        for name in self._diverged():
+            raise ParamserverError(
+                f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
+                "learning rate, or pass weight= if a microbatch can have nothing to average"
+            )
+
     def _compare(self, notes: dict[str, Any]) -> None:
         script, (main, (generators, probe, shares)) = self._script, next(iter(notes.items()))
         for name, (_, other, _) in notes.items():
@@ -542,8 +556,9 @@ class Run(ABC):
     def _rate(self) -> float | None:
         return None
 
-    def _check_finite(self) -> None:  # noqa: B027
-        """Raise an error if the weights contain NaN or infinity. The base class cannot tell."""
+    def _diverged(self) -> Iterator[str]:
+        """Yield the names of the trained parameters that contain NaN or infinity."""
+        return iter(())
 
 
 class _Numbers:

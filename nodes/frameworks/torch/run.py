@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
 from nodes.frameworks.group import Total
-from nodes.frameworks.loop import Batch, ModelTensors, Run
+from nodes.frameworks.loop import Batch, ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import is_generator
 from nodes.frameworks.torch.buffers import Buffers
@@ -23,8 +23,7 @@ from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.losses import analyze, leaves_of, terms_of
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH
-from paramserver.config import MAX_MICROBATCHES
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import UserError
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
@@ -70,8 +69,7 @@ def prepare(
             scheduler.step()
         ```
     """
-    if microbatches is not None and not 0 < microbatches <= MAX_MICROBATCHES:
-        raise UserError(f"microbatches must be from 1 to {MAX_MICROBATCHES}, not {microbatches}")
+    check_sizes(microbatches, max_microbatch_size)
     return TorchRun(objects, microbatches, max_microbatch_size, row_slices)
 
 
@@ -295,13 +293,10 @@ class TorchRun(Run):
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
         return float(rate) if rate is not None else None
 
-    def _check_finite(self) -> None:
-        for parameter, name in self._names.items():
-            if parameter.requires_grad and not parameter.isfinite().all():
-                raise ParamserverError(
-                    f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
-                    "learning rate, or pass weight= if a microbatch can have nothing to average"
-                )
+    def _diverged(self) -> Iterator[str]:
+        return (
+            name for p, name in self._names.items() if p.requires_grad and not p.isfinite().all()
+        )
 
     def _check_step(self, optimizer: Any) -> None:
         if self._microbatch is not None:
