@@ -570,15 +570,18 @@ class _Training:
                 trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]
             for one in logs:
                 trainer.log(one)
-        return batch.loss.to(trainer.args.device, torch.float32)
+        loss = batch.loss * accelerator.gradient_accumulation_steps  # see `_backward`
+        return loss.to(trainer.args.device, torch.float32)
 
     def _backward(
         self, microbatch: Microbatch, batches: int, share: float | None, loss: Any, **options: Any
     ) -> None:
         """Stand in for ``accelerator.backward``. ``share`` is the microbatch's part of the tokens."""
         divisor = torch_run.divisor_of(loss, microbatch.examples)
-        if (scaler := self._trainer.accelerator.scaler) is not None:
-            loss = scaler.scale(loss)
+        accelerator = self._trainer.accelerator
+        loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
+        if accelerator.scaler is not None:
+            loss = accelerator.scaler.scale(loss)
         if share is not None and divisor is None:  # the loss is a mean over the tokens
             weight, factor = share, share * batches
         else:  # each batch counts the same, and the parts of a step's only batch by their divisors

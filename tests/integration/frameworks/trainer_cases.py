@@ -180,7 +180,7 @@ class Eventful(Trainer):
 
     def compute_loss(self, model: Any, inputs: Any, **options: Any) -> Any:
         if model.training:
-            if self.state.global_step == 2 and not self.is_world_process_zero():
+            if self.state.global_step == 1 and not self.is_world_process_zero():
                 die_once("killed in a microbatch")
             self.seen += [(a - 1) * 8 + b - 1 for a, b in inputs["input_ids"][:, :2].tolist()]
             self.log({"width": inputs["input_ids"].shape[1]})
