@@ -103,7 +103,7 @@ class Collective:
         self._rank, self._live = plan.members.index(session.me), session.live(plan)
         self._is_alone = len(self._live) == 1
         self._previous = None if self._is_alone else previous
-        self._layout = layout_of(call.sizes)
+        self._layout = layout_of(call.sizes, len(plan.members))
         self._signature = xxhash.xxh3_64_intdigest(repr(call[1:4]).encode()) >> 1
         self.offered = plan
         self._computed: set[int] = set()

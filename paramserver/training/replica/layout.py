@@ -18,8 +18,8 @@ from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE
 
 CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
-USUAL_CHUNK_SIZE, ENOUGH_CHUNKS = 1 << 19, 32
-"""Chunks exceed this many elements (2 MiB) only if there are this many of them."""
+USUAL_CHUNK_SIZE, CHUNKS_PER_WORKER = 1 << 19, 5
+"""Chunks exceed this many elements (2 MiB) only if there are this many of them for each worker."""
 
 
 class ChunkLayout(NamedTuple):
@@ -39,16 +39,19 @@ class ChunkLayout(NamedTuple):
 
 
 @lru_cache(maxsize=16)
-def layout_of(sizes: tuple[int, ...]) -> ChunkLayout:
-    """Cut arrays of these sizes into chunks of equal size.
+def layout_of(sizes: tuple[int, ...], workers: int) -> ChunkLayout:
+    """Cut arrays of these sizes into chunks, for a plan with this many workers.
 
     More chunks overlap the two directions better, and spread over more shards, but each costs two
     requests. So their number grows with the square root of the size, within the limits on their size.
+    No computation hides the round trip of the last two chunks, so those are halved if they are large.
     """
     total = sum(sizes)
-    usual = min(-(-total // USUAL_CHUNK_SIZE), ENOUGH_CHUNKS)
+    usual = min(-(-total // USUAL_CHUNK_SIZE), CHUNKS_PER_WORKER * workers)
     count = max(math.isqrt(total // CHUNK_OVERHEAD), usual, -(-total // MAX_CHUNK_SIZE))
     chunks = [Span(0, 0), *(Span(0, total).split(count) if total else ())]
+    if count > 2 and len(chunks[-1]) > USUAL_CHUNK_SIZE:
+        chunks[-2:] = Span(chunks[-2].start, total).split(4)
     arrays = [Span(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
     stops = [chunk.stop for chunk in chunks]
     pieces: list[list[tuple[int, int, int]]] = [[] for _ in chunks]

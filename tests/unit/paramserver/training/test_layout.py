@@ -11,7 +11,7 @@ from paramserver.training.replica.layout import layout_of, parts_of
 
 @given(st.lists(st.sampled_from([0, 1, 1000, MAX_CHUNK_SIZE, 3_000_001]), max_size=6))
 def test_chunks_cover_the_arrays(sizes: list[int]) -> None:
-    layout, covered = layout_of(tuple(sizes)), [0] * len(sizes)
+    layout, covered = layout_of(tuple(sizes), 2), [0] * len(sizes)
     for number, (chunk, pieces) in enumerate(zip(layout.chunks, layout.pieces, strict=True)):
         assert sum(stop - start for _, start, stop in pieces) == len(chunk) <= MAX_CHUNK_SIZE
         for index, start, stop in pieces:
