@@ -15,6 +15,7 @@ Buffers that are not persistent, such as caches, are left to each worker.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -113,8 +114,10 @@ class Buffers:
         for key in dict.fromkeys(key for _, changed in trees for key in changed):
             (module, name), old = self._others[key], self._known[key].values
             values = [changed.get(key, old) for _, changed in trees]
+            if old is not None:  # other workers may have other kinds of device
+                values = [value.to(old.device) for value in values]
             if old is not None and not old.dim() and old.dtype in (torch.int32, torch.int64):
-                values = [old + sum(value.to(old.device) - old for value in values)]
+                values = [old + sum(value - old for value in values)]
             if any(value is None or not torch.equal(value, values[0]) for value in values[1:]):
                 raise UserError(
                     f"the microbatches give the buffer {key} different values, as the observers of "
@@ -134,19 +137,16 @@ class Buffers:
         Without a momentum, the statistic is a mean over all calls, which gives other factors.
         """
         *before, counts = (vector.cpu() for vector in self._before)
-        sizes = torch.tensor([len(tensor) for tensor in self._statistics("running_mean")])
-        momenta = torch.tensor(
-            [torch.nan if m.momentum is None else m.momentum for m in self._training]
-        )
+        on_host = partial(torch.tensor, device="cpu")  # the script may have another default device
+        sizes = on_host([len(tensor) for tensor in self._statistics("running_mean")])
+        momenta = on_host([torch.nan if m.momentum is None else m.momentum for m in self._training])
         uncounted = [
             not isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in self._training
         ]
         current, seen = before, counts
         for *after, new_counts in ([vector.cpu() for vector in result] for result in results):
             calls = new_counts - counts
-            decay = (1 - momenta) ** (
-                calls + torch.tensor(uncounted)
-            )  # InstanceNorm does not count
+            decay = (1 - momenta) ** (calls + on_host(uncounted))  # InstanceNorm does not count
             total = (seen + calls).clamp(min=1)
             kept = torch.where(momenta.isnan(), seen / total, decay).repeat_interleave(sizes)
             added = torch.where(momenta.isnan(), new_counts / total, 1).repeat_interleave(sizes)

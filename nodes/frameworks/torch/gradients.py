@@ -23,7 +23,7 @@ from paramserver.errors import UserError
 
 UNUSED, DENSE, SPARSE = range(3)
 """The kinds of gradient that a microbatch can give a parameter."""
-_ZERO = torch.zeros(())
+_ZERO = torch.zeros((), device="cpu")
 
 
 class TorchGradients:
@@ -148,7 +148,7 @@ class TorchGradients:
         if array is None or self._stays_on_device:
             collective.send(index, array)
         elif array.device.type in ("cuda", "xpu"):  # asynchronous copies have corrupted data on MPS
-            pinned = torch.empty(array.shape, dtype=array.dtype, pin_memory=True)
+            pinned = torch.empty_like(array, device="cpu", pin_memory=True)
             pinned.copy_(array, non_blocking=True)
             copied = torch.accelerator.current_stream(array.device).record_event()
             self._copying.append((copied, collective, index, pinned))
