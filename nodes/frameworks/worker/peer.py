@@ -189,6 +189,10 @@ class WorkerPeer:
                     await self._connect(peer, run)
                     try:
                         await self._report(peer, group, tasks)
+                    except ParamserverError as error:
+                        # Stopping the peer ends the replica too, with a less specific reason.
+                        self._dismiss(ScriptEnd(error.exit_code, str(error)))
+                        raise
                     finally:
                         self.files.clear()
                 for task in tasks:

@@ -56,6 +56,9 @@ class ScriptRole:
                 await asyncio.sleep(POLL_INTERVAL)
         finally:
             if self._session is not None:
+                if not self._leaving:  # a worker that has "left" exits as if all were well
+                    reason = f"{peer.me.name} has lost contact with run {self.scope.run}"
+                    self._session.end(RunEnded(reason, status="failed"))
                 await self._session.close()
 
     def _entry(self, peer: PeerContext) -> RunEntry | None:

@@ -187,6 +187,21 @@ def test_an_error_after_the_loop_keeps_a_checkpoint_and_a_resume_repeats_that_co
 
 
 @pytest.mark.long
+def test_a_worker_that_was_added_by_hand_fails_if_its_driver_is_killed(home: Path) -> None:
+    (home / "slow").touch()
+    with start(home, *SMALL, "code/fit.py") as running:
+        running.wait_until(lambda: bool(events(home, "epoch")))
+        (command,) = re.findall(r"on this machine with: (.*)", running.stderr)
+        with Running(*shlex.split(command), cwd=home) as joiner:
+            advance(running, home, 2)
+            children = list(running.children().values())
+            running.signal(signal.SIGKILL)
+            joiner.wait_until(lambda: "paramserver: " in joiner.stderr)
+            assert joiner.process.wait(60) == 75
+        assert not wait_for_exit(children, 60)
+
+
+@pytest.mark.long
 def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
     (home / "slow").touch()
     with start(home, *SMALL, "code/fit.py") as running:
