@@ -57,6 +57,7 @@ class EventLines:
         self._clock = clock
         self._pending: list[EpochEnd] = []
         self._written_at: float | None = None
+        self._preparing: set[str] = set()
 
     def __call__(self, event: Event) -> None:
         """Write the message of `event`, or queue an epoch's summary until it can be written."""
@@ -66,7 +67,13 @@ class EventLines:
                 pending.append(event)
             case "validation":
                 pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
-            case "preparing" | "left" | "evicted" | "straggling" | "recovered" | "microbatches":
+            case "preparing":
+                self._preparing.add(event["worker"])
+                self._write(event["message"])
+            case "joined" if event["worker"] in self._preparing:  # end the wait that was announced
+                self._preparing.remove(event["worker"])
+                self._write(event["message"])
+            case "left" | "evicted" | "straggling" | "recovered" | "microbatches":
                 self._write(event["message"])
             case "disabled" | "enabled" | "learning_rate" | "hint":
                 self._write(event["message"])

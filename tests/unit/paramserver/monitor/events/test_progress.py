@@ -30,9 +30,17 @@ def printer() -> tuple[EventStream, list[str], FakeClock]:
     return EventStream(ProgressLines(lines.append, clock)), lines, clock
 
 
+def test_a_worker_that_was_shown_as_preparing_is_shown_when_it_joins() -> None:
+    stream, lines, _ = printer()
+    changes = [("preparing", "slow"), ("joined", "quick"), ("joined", "slow")]
+    stream(state(*(notice(kind, f"{name} {kind}", worker=name) for kind, name in changes)))
+    assert lines[:2] == ["slow preparing", "slow joined"]
+
+
 def test_long_epoch_prints_status_lines() -> None:
     stream, lines, clock = printer()
-    journal = [notice("joined", "worker-1 joined"), notice("evicted", "worker-1 was evicted")]
+    joined = notice("joined", "worker-1 joined", worker="worker-1")
+    journal = [joined, notice("evicted", "worker-1 was evicted")]
     for clock.now, run in (
         (1.0, state()),
         (6.5, state()),
