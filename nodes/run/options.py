@@ -78,9 +78,9 @@ def non_default_keys(name: str, section: Section) -> dict[str, object]:
 def join_options(cluster: ClusterConfig, join: str | None) -> list[str]:
     """Return the options with which a peer joins the cluster at ``join``, or at its ZooKeeper."""
     address = {"--join": join} if join else {"--zookeeper": cluster.zookeeper.address}
-    needed = ("cluster.name", "cluster.secret_file", "cluster.tls.")
     keys = non_default_keys("cluster", cluster)
-    return to_options(address | {key: keys[key] for key in keys if key.startswith(needed)})
+    needed = {key: keys[key] for key in keys if key.startswith(("cluster.name", "cluster.tls."))}
+    return to_options(address | {"--secret-file": keys.get("cluster.secret_file")} | needed)
 
 
 def count_options(cluster: ClusterConfig) -> list[str]:

@@ -27,6 +27,7 @@ from typing import Any
 import torch
 import transformers
 from torch.utils.data import IterableDataset
+from tqdm import tqdm
 from transformers import ProgressCallback, Trainer, TrainerControl
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length, sort_checkpoints
@@ -458,7 +459,7 @@ class _Training:
         self._epochs = iter(self.run.epochs(epochs))
         if _is_main() and not self._script.is_local:
             size = args.train_batch_size
-            print(
+            tqdm.write(  # the trainer's bar is already on the current line
                 f"paramserver: a step has {size * batches} examples ({batches} x {size}), on any "
                 "number of workers",
                 file=sys.stderr,

@@ -133,7 +133,7 @@ class ScriptService:
             ParamserverError: A worker or a shard failed, or two workers have different models.
         """
         roster, started = self._roster, self._now()
-        notice_at, advised = started + FIRST_NOTICE_AFTER, False
+        notice_at, notices = started + FIRST_NOTICE_AFTER, 0
         while True:
             self.check()
             self._supervisor.check()
@@ -148,8 +148,9 @@ class ScriptService:
                 echo(
                     f"waiting for {names} to call prepare() ({now - started:.0f} s so far){status}"
                 )
-                if roster.description is None and not advised:
-                    advised = True
+                notices += 1
+                # At the first notice, a correct script may still be importing its framework.
+                if roster.description is None and notices == 2:
                     echo(
                         f"if the script is training already, each worker trains alone: {ADD_PREPARE}"
                     )

@@ -53,7 +53,7 @@ async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(tmp_pat
         address = running.host.address
         with redirect_echo(said.append), pytest.raises(NotReady) as caught:
             await resume(directory, address, *sets, "cluster.recovery_timeout=0.6")
-    options = ["--join", address, "--set", f"cluster.secret_file={secret}"]
+    options = ["--join", address, "--secret-file", str(secret)]
     for text in (str(caught.value), next(line for line in said if "waiting" in line)):
         assert f"cluster local at {address} lacks a shard" in text
         assert f"`{shlex.join(['paramserver', 'start', *options])}`" in text
