@@ -32,11 +32,14 @@ def train(directory: Path, *arguments: str) -> dict[str, Any]:
     return result
 
 
-def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[str, Any]:
+def train_with_faults(
+    directory: Path, script: Path, *arguments: str, kills_itself: bool = False
+) -> dict[str, Any]:
     """Train on three workers through a worker's and a shard's death, a late joiner and a resume.
 
     The script must train for 50 steps of 4 microbatches, and call `tests.harness.gate.gate` in each
-    step before its loop over the microbatches.
+    step before its loop over the microbatches. With ``kills_itself``, the script has one of its
+    workers die between the steps 4 and 8.
 
     Returns:
         The result of the resumed run, which has one worker.
@@ -54,7 +57,8 @@ def train_with_faults(directory: Path, script: Path, *arguments: str) -> dict[st
             return len(re.findall(r'"kind": ?"(?:joined|recovered)"', events))
 
         advance(4, 3)
-        os.kill(running.children()["worker-0"], signal.SIGKILL)
+        if not kills_itself:
+            os.kill(running.children()["worker-0"], signal.SIGKILL)
         advance(8, 2)
         os.kill(running.children()["shard-0"], signal.SIGKILL)
         advance(12, 2)

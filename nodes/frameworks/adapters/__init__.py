@@ -5,7 +5,8 @@ the only module that imports its library, and has an extra of the same name.
 
 - `transformers` implements `paramserver.transformers`, for Hugging Face's ``Trainer``.
 - `accelerate` implements `paramserver.accelerate`, and `flat_loop` checks such a script's loop.
-- `lightning` implements `paramserver.lightning`.
+- `lightning` implements `paramserver.lightning`. `lightning_fit` has its loops and its step, and
+  `lightning_logs` combines what the microbatches log.
 - `checks` has the warning and the refusals that they share.
 - `attributes` keeps the attributes of a trainer and its callbacks alike in all workers.
 - `files` writes their output files, so that none is skipped or half written.

@@ -56,6 +56,10 @@ class Attributes:
         for owner, one in self._owners().items():
             yield from (((owner, k), v) for k, v in vars(one).items() if not self._is_registered(v))
 
+    def include(self, keys: Iterable[Key]) -> None:
+        """Count some attributes as changed."""
+        self._first |= dict.fromkeys(keys, 0)
+
     def get(self, *, everything: bool) -> dict[Key, Any]:
         """Return the changed values, or all that can be saved, into which a state can be loaded."""
         return {

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import io
 import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import xxhash
+
 from nodes.frameworks.loop.script import Script
 from paramserver.errors import NotReady
 
 _PREFIX = ".partial-"
+PIECE_BYTES = 16 << 20
+"""The most bytes of a file in one collective."""
 
 
 def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> None:
@@ -30,6 +36,31 @@ def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> No
             is_done = True
         if any(script.exchange(label, is_done).values()):
             return
+
+
+def copy_to_all_hosts(script: Script, path: Path) -> None:
+    """Give a file to the workers that share no file system with the one that wrote it.
+
+    All workers must call this function at the same place. They get the main worker's file, or else that
+    of the oldest worker that has one. If that worker fails meanwhile, they get none.
+    """
+    label, token = f"the copying of {path.name}", os.urandom(8)
+    with path.open("rb") if path.is_file() else io.BytesIO() as file:
+        own = hashlib.file_digest(file, xxhash.xxh3_128).digest(), file.seek(0, os.SEEK_END)
+        notes = script.exchange(label, (token, own)).values()
+        source, wanted = next((note for note in notes if note[1][1]), (token, own))
+        if all(found == wanted for _, found in notes):
+            return
+        file.seek(0)
+        partial = path.with_name(f"{_PREFIX}{token.hex()}")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with open(os.devnull if own == wanted else partial, "wb") as copy:
+            for _ in range(0, wanted[1], PIECE_BYTES):
+                piece = file.read(PIECE_BYTES) if source == token else b""
+                copy.write(b"".join(script.exchange(label, piece).values()))
+    if own != wanted and partial.stat().st_size == wanted[1]:
+        partial.replace(path)
+    partial.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager

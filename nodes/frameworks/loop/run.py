@@ -166,7 +166,12 @@ class Run(ABC):
         return Iterations(lambda iterator: self._epochs(values, iterator), values.__len__)
 
     def steps(
-        self, data: int | Iterable[Any], *, accumulate: int = 1, start: int = 0
+        self,
+        data: int | Iterable[Any],
+        *,
+        accumulate: int = 1,
+        start: int = 0,
+        until: Callable[[], bool] = bool,
     ) -> Iterations[Any]:
         """Iterate over the steps of one pass over ``data``. A joining worker skips the finished steps.
 
@@ -176,6 +181,8 @@ class Run(ABC):
             accumulate: The number of batches in a step, as in gradient accumulation. Each batch has
                 its own microbatches, so their number is rounded up to a multiple of this one.
             start: The number of steps to skip, for a script that resumes from its own checkpoint.
+            until: Ends the loop before the next batch is drawn, once it returns True. Unlike with
+                ``break``, workers can join, and the run can be saved, after the last step.
 
         Returns:
             An iterable with a `Batch` for each batch of ``data``.
@@ -183,7 +190,7 @@ class Run(ABC):
         data = range(data) if isinstance(data, int) else data
         if accumulate < 1 or start < 0 or (accumulate > 1 and isinstance(data, range)):
             raise UserError("run.steps() needs start >= 0, and accumulate >= 1 with batches")
-        steps = partial(self._steps, data, accumulate, start)
+        steps = partial(self._steps, data, accumulate, start, until)
         return Iterations(steps, lambda: max(-(-len(data) // accumulate) - start, 0))  # type: ignore[arg-type]
 
     def split(self, batch: Any) -> Batch:
@@ -277,7 +284,12 @@ class Run(ABC):
             loop.can_grow = True
 
     def _steps(
-        self, data: Iterable[Any], accumulate: int, start: int, iterator: Callable[[], Any]
+        self,
+        data: Iterable[Any],
+        accumulate: int,
+        start: int,
+        until: Callable[[], bool],
+        iterator: Callable[[], Any],
     ) -> Iterator[Any]:
         script = self._script
         self._require_whole_step("run.steps()")
@@ -298,7 +310,7 @@ class Run(ABC):
                 while loop.index < start and loop.source.next() is not None:
                     loop.index += 1
                 try:
-                    yield from self._take_steps(loop, loop.source)
+                    yield from self._take_steps(loop, loop.source, until)
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
                     if self._rounds and self._open_batch is None and loop in script.loops:
                         self._rounds.synchronize_quietly()
@@ -322,13 +334,15 @@ class Run(ABC):
         with contextlib.nullcontext() if script.was_saved_in_loop else self._evaluating():
             script.boundary((*loop.position, loop.index))
 
-    def _take_steps(self, loop: Loop, source: BatchSource) -> Iterator[Any]:
+    def _take_steps(
+        self, loop: Loop, source: BatchSource, until: Callable[[], bool]
+    ) -> Iterator[Any]:
         script, progress, started = self._script, self._script.progress, time.monotonic()
         left = source.length and source.length * self._epochs_left - loop.index
         script.group.report_length(
             left and progress.steps + left, progress.epochs + self._epochs_left
         )
-        while (drawn := source.next()) is not None:
+        while not until() and (drawn := source.next()) is not None:
             self._in_step, self._passes = True, 0
             if self._rounds:
                 self._rounds.open()
@@ -350,7 +364,7 @@ class Run(ABC):
             elif is_due(self.step):
                 script.compare()
             # The code after the last step may fail, so a checkpoint protects what was trained.
-            is_last = self._epochs_left == 1 and loop.index == source.length
+            is_last = self._epochs_left == 1 and (loop.index == source.length or until())
             is_worth = len(loop.position) > 1 or time.monotonic() - started > CHECKPOINT_AFTER
             script.boundary((*loop.position, loop.index), checkpoint=is_last and is_worth)
 

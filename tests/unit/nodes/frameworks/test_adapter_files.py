@@ -1,11 +1,13 @@
 """Output files appear complete or not at all, and a successor writes what a dead worker has not."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
-from nodes.frameworks.adapters.files import in_main_worker, remove, staged
+from nodes.frameworks.adapters.files import copy_to_all_hosts, in_main_worker, remove, staged
 from paramserver.errors import NotReady
 
 
@@ -52,3 +54,29 @@ def test_the_successor_of_a_main_worker_does_its_work() -> None:
     script.exchange = exchange
     in_main_worker(script, "saving", work)
     work.assert_called_once()
+
+
+def test_a_file_reaches_the_hosts_that_lack_it_or_have_another(tmp_path: Path) -> None:
+    paths = [tmp_path / host / "best" for host in ("main", "holder", "stale", "holder")]
+    for path, content in zip(paths[1:], (b"0123456789", b"older"), strict=False):
+        write(path)
+        path.write_bytes(content)
+    barrier, notes = threading.Barrier(len(paths), timeout=30), {}
+
+    def work(index: int) -> None:
+        def exchange(label: str, value: object) -> dict[int, object]:
+            notes[index] = value
+            barrier.wait()
+            result = dict(sorted(notes.items()))
+            barrier.wait()
+            return result
+
+        copy_to_all_hosts(mock.Mock(exchange=exchange), paths[index])
+
+    with (
+        mock.patch("nodes.frameworks.adapters.files.PIECE_BYTES", 4),
+        ThreadPoolExecutor(4) as pool,
+    ):
+        list(pool.map(work, range(len(paths))))
+    assert [path.read_bytes() for path in paths] == [b"0123456789"] * 4
+    assert len(names(tmp_path)) == 6

@@ -1,0 +1,173 @@
+"""Makes ``self.log`` and torchmetrics in a ``training_step`` count every example once, in all workers.
+
+A worker executes ``training_step`` only for its own microbatches. `StepLogs` therefore holds back what
+each microbatch logs. Once the step is complete, every worker logs the values of the whole step, so
+callbacks and loggers see what they would see in one process.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torchmetrics import Metric
+
+from paramserver.errors import UserError
+
+_MERGEABLE = ("dim_zero_sum", "dim_zero_max", "dim_zero_min", "dim_zero_cat")
+_OPTIONS = (
+    *("prog_bar", "logger", "on_step", "on_epoch"),
+    *("enable_graph", "add_dataloader_idx", "metric_attribute"),
+)
+_TOTALS = ("value", "cumulated_batch_size", "_forward_cache", "has_reset", "_update_count")
+_BOOKKEEPING = ("_update_count", "_forward_cache", "_computed")
+
+
+def metrics_of(module: Any) -> dict[str, Any]:
+    """Return a module's torchmetrics by name."""
+    return {name: one for name, one in module.named_modules() if isinstance(one, Metric)}
+
+
+def state_of(metric: Any) -> dict[str, Any]:
+    """Return the attributes that a metric changes, which its ``state_dict`` omits."""
+    return metric.metric_state | {name: getattr(metric, name) for name in _BOOKKEEPING}  # type: ignore[no-any-return]
+
+
+class StepLogs:
+    """Holds back what a module logs, from this object's creation until `apply`."""
+
+    def __init__(self, module: Any) -> None:
+        self._module, self._metrics = module, metrics_of(module)
+        self._names = {id(metric): name for name, metric in self._metrics.items()}
+        self._before = {name: state_of(metric) for name, metric in self._metrics.items()}
+        self._signature, self._calls = inspect.signature(module.log), list[Any]()
+        for metric in self._metrics.values():
+            _clear(metric)
+        vars(module)["log"] = torch.compiler.disable(self._log)
+
+    def _log(self, *arguments: Any, **keywords: Any) -> None:
+        options = self._signature.bind(*arguments, **keywords).arguments
+        name, value = options.pop("name"), options.pop("value")
+        reduction = options.get("reduce_fx", "mean")
+        options["reduce_fx"] = getattr(reduction, "__name__", reduction).lower()
+        if isinstance(value, Metric) and id(value) not in self._names:
+            raise UserError(
+                f"the metric that is logged as {name} must be an attribute of the module"
+            )
+        self._calls.append((name, self._names.get(id(value)) or _item(value), options))
+
+    def take_back(self, loss: Any, examples: int) -> Any:
+        """Return what the microbatch that has just ended has logged, and forget it."""
+        calls, self._calls, states = self._calls, [], {}
+        for name, metric in self._metrics.items():
+            if metric._computed is not None:
+                raise UserError(
+                    f"training_step calls {name}.compute(), but each worker sees only some of the "
+                    "examples there: pass the metric itself to self.log(), or compute it in a hook"
+                )
+            if metric.update_called or metric._forward_cache is not None:
+                states[name] = state_of(metric)
+                _clear(metric)
+        return calls, states, None if loss is None else loss.item(), examples
+
+    def close(self) -> None:
+        """Give the module its own ``log`` again."""
+        del vars(self._module)["log"]
+
+    def apply(self, records: Sequence[Any], loss: float) -> None:
+        """Log the whole step, given the result of `take_back` for each microbatch."""
+        self._apply_metrics([states for _, states, _, _ in records])
+        calls: dict[str, list[Any]] = {}
+        for own_calls, _, own_loss, examples in records:
+            for name, value, options in own_calls:
+                weight = options.get("batch_size") or examples
+                calls.setdefault(name, []).append((value, weight, value == own_loss, options))
+        for name, parts in calls.items():
+            values, weights, are_losses, (options, *_) = zip(*parts, strict=True)
+            if isinstance(values[0], str):
+                value = self._metrics[values[0]]
+            elif combine := {"sum": sum, "max": max, "min": min}.get(options["reduce_fx"]):
+                value = combine(values)  # type: ignore[operator]
+            else:  # the run knows the weights of the loss, which may be a mean over tokens
+                value = loss if all(are_losses) else weighted_mean(values, weights)
+            size = {"batch_size": sum(weights)} if options.get("batch_size") else {}
+            self._module.log(name, value, **options | size)
+
+    def _apply_metrics(self, records: Sequence[dict[str, Any]]) -> None:
+        """Merge the microbatches' states as a metric's ``forward`` merges those of batches."""
+        steps = {name: [one[name] for one in records if name in one] for name in self._metrics}
+        for name, states in steps.items():
+            for index, state in enumerate(states):
+                _add(name, self._metrics[name], state, is_first=not index)
+        # A composition of metrics computes from its operands, so all have the step's state here.
+        results = {
+            name: self._metrics[name].compute()
+            for name, states in steps.items()
+            if states and states[0]["_forward_cache"] is not None
+        }
+        for name, metric in self._metrics.items():
+            step, before = state_of(metric), self._before[name]
+            vars(metric).update(before)
+            if steps[name]:
+                _add(name, metric, step, is_first=not before["_update_count"])
+                metric._update_count = before["_update_count"] + step["_update_count"]
+                metric._forward_cache = results.get(name, before["_forward_cache"])
+
+
+def weighted_mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
+    """Return the mean of the microbatches' values. A value that all of them have stays exact."""
+    if all(value == values[0] for value in values):
+        return values[0]
+    return sum(v * w for v, w in zip(values, weights, strict=True)) / sum(weights)
+
+
+def _item(value: Any) -> float:
+    return float(value.detach() if isinstance(value, torch.Tensor) else value)
+
+
+def _clear(metric: Any) -> None:
+    """Reset a metric without its operands, and without emptying the lists that it has had."""
+    for name, default in metric._defaults.items():
+        setattr(metric, name, [] if isinstance(default, list) else default.clone())
+    metric._update_count, metric._forward_cache, metric._computed = 0, None, None
+
+
+def _add(name: str, metric: Any, state: dict[str, Any], *, is_first: bool) -> None:
+    for key, reduction in metric._reductions.items():
+        if not (isinstance(state[key], list) or getattr(reduction, "__name__", "") in _MERGEABLE):
+            raise UserError(
+                f"training_step updates {name}, a {type(metric).__name__} whose states cannot be added "
+                "up: return its inputs, and update it in on_train_batch_end"
+            )
+    earlier = metric.metric_state
+    vars(metric).update(state | {"_computed": None})
+    if not is_first:
+        metric._reduce_states(earlier)
+
+
+def save_results(results: Any) -> list[Any]:
+    """Return the epoch's running totals of what was logged, which Lightning's checkpoints omit."""
+    saved = []
+    for one in results.values():
+        meta = one.meta
+        options = {name: getattr(meta, name) for name in _OPTIONS}
+        options |= {"reduce_fx": meta.reduce_fx.__name__, "sync_dist": meta.sync.should}
+        options |= {"rank_zero_only": meta.sync.rank_zero_only}
+        totals = {k: v for k, v in vars(one).items() if k in _TOTALS and not isinstance(v, Metric)}
+        saved.append((meta.fx, meta.name, options, totals))
+    return saved
+
+
+def load_results(results: Any, saved: list[Any], module: Any) -> None:
+    """Replace the running totals by the result of `save_results`."""
+    results.clear()
+    for hook, name, options, totals in saved:
+        value = (
+            totals["value"]
+            if "value" in totals
+            else module.get_submodule(options["metric_attribute"])
+        )
+        results.log(hook, name, value, sync_dist_fn=module.trainer.strategy.reduce, **options)
+        vars(results[f"{hook}.{name}"]).update(totals)

@@ -1,0 +1,191 @@
+"""Lightning's trainer computes with the strategy what it does without, also under faults."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import signal
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torchmetrics
+from lightning.pytorch import callbacks
+from torch.nn.functional import cross_entropy
+
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.torch.state import TORCH
+from paramserver.errors import UserError
+from paramserver.lightning import Strategy
+from tests.harness.scripts import SavingGroup, new_script, train_with_faults
+from tests.integration.frameworks import lightning_patterns
+from tests.integration.frameworks.lightning_patterns import PATTERNS, Classifier, fit, loader
+
+# Lightning gives much advice, such as to use more processes for loading.
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+assert_same = partial(torch.testing.assert_close, rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.fixture(autouse=True)
+def alone(tmp_path: Path) -> Iterator[None]:
+    """Work in an empty directory, with as many threads as a worker has."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    with contextlib.chdir(tmp_path):
+        yield
+    torch.set_num_threads(threads)
+
+
+def execute(script: Callable[[Any], Any], group: Any = None, strategy: Any = None) -> Any:
+    """Run a script in a thread, so that the test's own variables are not part of its state."""
+    torch.manual_seed(0)
+    with new_script(group), ThreadPoolExecutor(1) as pool:
+        return pool.submit(script, strategy or Strategy(microbatches=4)).result()
+
+
+def files(directory: Path) -> list[str]:
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
+
+
+def rows(directory: Path) -> list[dict[str, float]]:
+    lines = (directory / "lightning_logs/version_0/metrics.csv").read_text().splitlines()
+    return [{k: float(v) for k, v in row.items() if v} for row in csv.DictReader(lines)]
+
+
+@pytest.mark.parametrize("name", PATTERNS)
+def test_a_pattern_gives_the_result_of_plain_lightning_also_from_a_boundary(
+    name: str, tmp_path: Path
+) -> None:
+    (plain := tmp_path / "plain").mkdir()
+    with contextlib.chdir(plain):
+        expected = execute(PATTERNS[name], strategy="auto")
+    found = execute(PATTERNS[name], group := SavingGroup(tmp_path))
+    tolerance = 0.02 if name == "bfloat16" else 2e-5
+    torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
+    if name == "everything":
+        assert files(tmp_path / "logs") == files(plain / "logs")
+        torch.testing.assert_close(rows(tmp_path / "logs"), rows(plain / "logs"), rtol=1e-4, atol=0)
+    count = len(group.saved)
+    for index in sorted({count // 3, count // 2, count * 3 // 4, count - 1}):
+        again = execute(PATTERNS[name], SavingGroup(start=group.saved[index]))
+        assert_same(again, found, msg=f"boundary {index}: {{}}".format)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("no_orphans")
+def test_a_death_while_saving_a_join_and_a_resume_change_no_bit(tmp_path: Path) -> None:
+    (cluster := tmp_path / "cluster").mkdir()
+    result = train_with_faults(cluster, Path(lightning_patterns.__file__), kills_itself=True)
+    assert (cluster / "died").exists()
+    assert (result["steps"], result["examples"]) == (50, 800)
+    expected = execute(partial(lightning_patterns.everything, dropout=0.2, epochs=5))
+    (found,) = map(torch.load, cluster.glob("result-*.pt"))
+    assert_same(found, expected)
+    epochs = [one.sort().values for one in found[1] if isinstance(one, torch.Tensor)]
+    assert_same(epochs, [torch.arange(160)] * 5)
+    assert files(cluster / "logs") == files(tmp_path / "logs")
+    for path in (tmp_path / "logs").rglob("*.ckpt"):
+        saved = torch.load(cluster / path.relative_to(tmp_path))
+        assert_same(saved["state_dict"], torch.load(path)["state_dict"])
+    assert rows(cluster / "logs") == rows(tmp_path / "logs")
+
+
+def test_the_older_package_and_a_summed_loss() -> None:
+    import pytorch_lightning
+
+    class Model(pytorch_lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.net = torch.nn.Linear(6, 4)
+
+        def training_step(self, batch: Any) -> Any:
+            return cross_entropy(self.net(batch[0]), batch[1], reduction="sum")
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), 0.01)
+
+    def script(strategy: Any) -> Any:
+        options = {"max_epochs": 2, "accelerator": "cpu", "logger": False}
+        pytorch_lightning.Trainer(strategy=strategy, **options).fit(model := Model(), loader())
+        return model.state_dict()
+
+    found = execute(script, strategy=Strategy(microbatches=4, reduction="sum"))
+    torch.testing.assert_close(found, execute(script, strategy="auto"))
+    with pytest.raises(UserError, match='reduction="sum"'):
+        execute(script)
+
+
+def test_sigterm_is_left_to_the_worker() -> None:
+    class Model(Classifier):
+        def on_train_epoch_start(self) -> None:
+            assert signal.getsignal(signal.SIGTERM) is handler
+
+    handler = signal.getsignal(signal.SIGTERM)
+    with new_script():
+        script_of(TORCH).is_local = False
+        fit(Strategy(), Model(), max_epochs=1)
+
+
+def test_what_is_not_supported_is_refused_together() -> None:
+    class Model(Classifier):
+        automatic_optimization = False
+
+        def training_step(self, dataloader_iter: Any) -> None:
+            pass
+
+        def backward(self, loss: Any) -> None:
+            pass
+
+    options = {"devices": 2, "val_check_interval": timedelta(minutes=1)}
+    options["callbacks"] = [callbacks.BackboneFinetuning()]
+    names = (
+        "devices=1.*manual opt.*dataloader_iter.*backward.*val_check_interval.*BackboneFinetuning"
+    )
+    with pytest.raises(UserError, match=names):
+        execute(lambda strategy: fit(strategy, Model(), **options))
+
+
+def test_a_loss_that_depends_on_the_split_is_refused() -> None:
+    class Model(Classifier):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            return self(batch).logsumexp(0).sum() + batch[0].max()
+
+    (group := SavingGroup()).microbatches = 2
+    with pytest.raises(UserError, match="microbatches="):
+        execute(lambda strategy: fit(strategy, Model()), group, Strategy())
+
+
+class Meter:
+    total = 0.0
+
+
+@pytest.mark.parametrize(
+    ("effect", "named"),
+    [
+        (lambda model, x: setattr(model, "hidden", x), "self.hidden"),
+        (lambda model, x: setattr(model, "count", model.count + len(x)), "self.count"),
+        (lambda model, x: model.total.add_(x.sum()), "total"),
+        (lambda model, x: setattr(model.meter, "total", float(x.sum())), "meter.total"),
+        (lambda model, x: (model.mean.update(x), model.mean.compute()), r"mean\.compute\(\)"),
+        (lambda model, x: model.pearson.update(x[:, 0], x[:, 1]), "PearsonCorrCoef"),
+    ],
+)
+def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named: str) -> None:
+    class Model(Classifier):
+        def __init__(self) -> None:
+            super().__init__()
+            self.count, self.total, self.meter = 0, torch.zeros(()), Meter()
+            self.mean, self.pearson = torchmetrics.MeanMetric(), torchmetrics.PearsonCorrCoef()
+            self.meter.total = 0.0
+
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            effect(self, batch[0])
+            return super().training_step(batch, batch_idx)
+
+    with pytest.raises(UserError, match=named):
+        execute(lambda strategy: fit(strategy, Model()))
