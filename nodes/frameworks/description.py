@@ -17,6 +17,11 @@ from paramserver.config import (
 )
 
 ROW_SLICES = 8
+ADD_PREPARE = (
+    "add `run = paramserver.torch.prepare(model, optimizer)` before the training loop, and loop over "
+    "`run.steps(loader)` (or use paramserver.jax, .transformers, .accelerate or .lightning)"
+)
+"""The advice for a script that never joins its run."""
 
 Name = Annotated[str, Field(max_length=500)]
 

@@ -21,11 +21,6 @@ PIECE_BYTES = 4 << 20
 """The most bytes of a state file in one message."""
 SETUP = -1
 """The `Line.step` of what a script prints until it has reached the place at which it joins the run."""
-ADD_PREPARE = (
-    "add `run = paramserver.torch.prepare(model, optimizer)` before the training loop, and loop over "
-    "`run.steps(loader)` (or use paramserver.jax)"
-)
-"""The advice for a script that never joins its run."""
 
 Name = Annotated[str, Field(max_length=300)]
 Text = Annotated[str, Field(max_length=MAX_LINE_CHARS)]

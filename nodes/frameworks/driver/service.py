@@ -6,10 +6,9 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence
 
-from nodes.frameworks.description import Description
+from nodes.frameworks.description import ADD_PREPARE, Description
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.messages import (
-    ADD_PREPARE,
     MAX_DESCRIPTION_BYTES,
     SETUP,
     FindScriptRun,

@@ -7,7 +7,8 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 - `cluster_group` passes the script's calls to the replica on the peer's thread.
 - `peer` runs the peer, and reports to the driver through `link`, which also carries state files.
 - `membership` finds the cluster, and `restart` executes the process again.
-- `setup` gives all workers the same seeds, and lets one worker per host prepare data first.
+- `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a
+  script that trains without joining.
 - `output` records what the script prints.
 """
 

@@ -19,7 +19,8 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
-from nodes.frameworks.messages import ADD_PREPARE, MAX_TRACEBACK_CHARS, ScriptEnd
+from nodes.frameworks.description import ADD_PREPARE
+from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within

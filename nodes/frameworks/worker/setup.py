@@ -8,9 +8,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import importlib.util
+import logging
 import os
 import random
 import sys
+import traceback
 from collections import Counter
 from collections.abc import Iterator
 from importlib.machinery import ModuleSpec
@@ -19,11 +21,27 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from paramserver.errors import NotReady
+from nodes.frameworks.description import ADD_PREPARE
+from paramserver.errors import NotReady, UserError
 
 if TYPE_CHECKING:
     from nodes.frameworks.worker.cluster_group import ClusterGroup
 
+log = logging.getLogger(__name__)
+
+_ADD_STRATEGY = (
+    "import paramserver.lightning, and pass `strategy=paramserver.lightning.Strategy()` to Trainer"
+)
+_ADVICE = {
+    "transformers.trainer": (
+        "import paramserver.transformers, and add `paramserver.transformers.prepare(trainer)` "
+        "before `trainer.train()`"
+    ),
+    "lightning.pytorch.trainer.trainer": _ADD_STRATEGY,
+    "pytorch_lightning.trainer.trainer": _ADD_STRATEGY,
+    "accelerate.optimizer": "write `from paramserver.accelerate import Accelerator`",
+}
+"""What to change, by the first of these modules that is on the stack of an optimizer's step."""
 _group: ClusterGroup | None = None
 _blocks: Counter[str] = Counter()
 
@@ -36,20 +54,39 @@ def current_group() -> ClusterGroup | None:
 def set_up(group: ClusterGroup) -> None:
     """Make ``group`` the current group, and seed the global generators with its seed.
 
-    A script that seeds nothing then still builds the same model and data in every worker.
+    A script that seeds nothing then still builds the same model and data in every worker. One that
+    trains without joining the run is told at its optimizer's first step.
     """
     global _group
     _group = group
     random.seed(group.seed)
     np.random.seed(group.seed % (1 << 32))
-    sys.meta_path.insert(0, _SeedTorch(group.seed))
+    sys.meta_path.insert(0, _SetUpTorch(group))
 
 
-class _SeedTorch:
-    """An import hook that seeds PyTorch once the script has imported it, which it may never do."""
+class _SetUpTorch:
+    """An import hook that sets up PyTorch once the script has imported it, which it may never do."""
 
-    def __init__(self, seed: int) -> None:
-        self._seed, self._searching = seed, False
+    def __init__(self, group: ClusterGroup) -> None:
+        self._group, self._searching, self._has_told = group, False, False
+
+    def _before_step(self, *_: object) -> None:
+        """Tell a script that trains alone which line it lacks.
+
+        Raises:
+            UserError: It has not even imported the loops. Otherwise it may join later, as after a
+                short training of its own, so it only gets a warning.
+        """
+        if self._group.joined or self._has_told:
+            return
+        modules = {
+            frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
+        }
+        advice = next((text for name, text in _ADVICE.items() if name in modules), ADD_PREPARE)
+        if "nodes.frameworks.loop" not in sys.modules:
+            raise UserError(f"each worker would train alone: {advice}")
+        self._has_told = True
+        log.warning(f"each worker is training alone; unless that is intended, {advice}")
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name != "torch" or self._searching:
@@ -63,12 +100,14 @@ class _SeedTorch:
             loader: Any = spec.loader
             execute = loader.exec_module
 
-            def execute_and_seed(module: ModuleType) -> None:
+            def execute_and_set_up(module: ModuleType) -> None:
                 execute(module)
                 if module.__name__ == name:  # a loader may serve other modules too
-                    module.manual_seed(self._seed)
+                    module.manual_seed(self._group.seed)
+                    optimizers = importlib.import_module("torch.optim.optimizer")
+                    optimizers.register_optimizer_step_pre_hook(self._before_step)
 
-            loader.exec_module = execute_and_seed
+            loader.exec_module = execute_and_set_up
         return spec
 
 

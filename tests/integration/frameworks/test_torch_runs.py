@@ -106,3 +106,11 @@ def test_the_documented_example(tmp_path: Path) -> None:
     (accuracy,) = re.findall(r"accuracy ([\d.]+)", done.stdout + done.stderr)
     assert float(accuracy) > 0.88
     assert (tmp_path / "digits.pt").exists()
+
+
+def test_a_script_without_prepare_is_stopped_at_its_first_step(tmp_path: Path) -> None:
+    lines = ("import torch", "sgd = torch.optim.SGD([torch.ones(1)])", "while True: sgd.step()")
+    (tmp_path / "alone.py").write_text("\n".join(lines))
+    done = run("paramserver", "run", "--peers", "1", "alone.py", cwd=tmp_path, seconds=PATIENCE)
+    assert done.returncode == 2, done.stderr
+    assert re.search(r"alone\.py:3: .*paramserver\.torch\.prepare", done.stderr), done.stderr

@@ -1,15 +1,18 @@
-"""`host_first` lets one worker go first, and PyTorch is seeded when a script imports it."""
+"""`host_first` lets one worker go first, and PyTorch is set up when a script imports it."""
 
 import fcntl
 import importlib
+import re
 import sys
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from nodes.frameworks.worker import setup
+from paramserver.errors import UserError
 
 
 def test_the_block_is_exclusive_until_one_worker_has_completed_it(
@@ -37,10 +40,48 @@ def test_the_block_is_exclusive_until_one_worker_has_completed_it(
     assert exclusive == [True, True, False]
 
 
-def test_torch_is_seeded_after_its_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A stand-in for PyTorch, which a worker's script has imported."""
     (tmp_path / "torch.py").write_text("seeds = []\nmanual_seed = seeds.append\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(sys, "meta_path", [setup._SeedTorch(7), *sys.meta_path])
+    group, hooks = SimpleNamespace(seed=7, joined=False), []
+    monkeypatch.setattr(sys, "meta_path", [setup._SetUpTorch(group), *sys.meta_path])
+    optimizers = SimpleNamespace(register_optimizer_step_pre_hook=hooks.append)
+    monkeypatch.setitem(sys.modules, "torch.optim.optimizer", optimizers)
     monkeypatch.setitem(sys.modules, "torch", None)  # so that the test restores this entry
     del sys.modules["torch"]
-    assert importlib.import_module("torch").seeds == [7]
+    module = importlib.import_module("torch")
+    module.group, (module.step,) = group, hooks
+    return module
+
+
+def test_torch_is_seeded_after_its_import(torch: Any) -> None:
+    assert torch.seeds == [7]
+
+
+@pytest.mark.parametrize(
+    ("callers", "line"),
+    [
+        ([], "paramserver.torch.prepare(model"),
+        (["accelerate.optimizer"], "from paramserver.accelerate import Accelerator"),
+        (["accelerate.optimizer", "transformers.trainer"], "paramserver.transformers.prepare("),
+        (["lightning.pytorch.trainer.trainer"], "strategy=paramserver.lightning.Strategy()"),
+    ],
+)
+def test_a_script_that_trains_alone_is_told_its_line_at_the_first_step(
+    callers: list[str], line: str, torch: Any, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    step = torch.step
+    for name in callers:
+        step = eval("lambda: step()", {"__name__": name, "step": step})
+    monkeypatch.delitem(sys.modules, "nodes.frameworks.loop", raising=False)
+    with pytest.raises(UserError, match=re.escape(line)):
+        step()
+    torch.group.joined = True
+    step()
+    torch.group.joined = False
+    monkeypatch.setitem(sys.modules, "nodes.frameworks.loop", sys)  # the script may join later
+    step()
+    step()
+    assert caplog.text.count(line) == 1
