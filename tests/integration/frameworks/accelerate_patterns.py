@@ -6,6 +6,7 @@ this file runs the named patterns as consecutive phases, and each worker saves i
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
 import signal
@@ -195,6 +196,13 @@ class Lines(GeneralTracker):
             print(step, file=file)
 
 
+def die_once(order: str) -> None:
+    """Kill this process if it is the first to find a file of this name."""
+    with contextlib.suppress(FileNotFoundError):
+        Path(order).unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 def saving(accelerator: Any) -> Any:
     """Train for 50 steps with random numbers, count the examples, and write to the directory "output".
 
@@ -221,16 +229,14 @@ def saving(accelerator: Any) -> Any:
     accelerator.init_trackers("test")
     completed_steps, total_loss, noise = 0, 0.0, torch.Generator().manual_seed(1)
 
-    def die_once(models: Any, weights: Any, directory: Path) -> None:
-        if completed_steps == 44 and Path("kill_the_saver").exists():
-            Path("kill_the_saver").unlink()
-            Path(directory, "model.safetensors").write_text("half")
-            os.kill(os.getpid(), signal.SIGKILL)
+    def while_saving(models: Any, weights: Any, directory: Path) -> None:
+        Path(directory, "model.safetensors").write_text("half")
+        die_once(f"kill_while_saving_{completed_steps}")
 
-    accelerator.register_save_state_pre_hook(die_once)
+    accelerator.register_save_state_pre_hook(while_saving)
     for _ in epochs(accelerator, 5):
         for x, y, indices in train:
-            gate(completed_steps)
+            die_once(f"kill_in_step_{completed_steps}")
             with accelerator.accumulate(model):
                 noisy = x + torch.rand(6, generator=noise)
                 loss = cross_entropy(model(noisy), y) - model.visits[indices].mean()
@@ -243,6 +249,8 @@ def saving(accelerator: Any) -> Any:
                 accelerator.log({"loss": loss.item()}, step=completed_steps)
             if completed_steps % 2 == 0 and accelerator.sync_gradients:
                 accelerator.save_state()
+            if accelerator.sync_gradients:
+                gate(completed_steps)
     accelerator.wait_for_everyone()
     accelerator.save_model(accelerator.unwrap_model(model), "output")
     accelerator.save(total_loss, "output/total.pt")

@@ -121,13 +121,14 @@ def check_saving(directory: Path, references: tuple[Any, Path, list[str]]) -> No
 
 
 @pytest.mark.usefixtures("no_orphans")
-def test_three_workers_have_the_bits_of_one_also_if_one_dies_while_saving(
+def test_three_workers_have_the_bits_of_one_also_after_kills_in_a_step_and_in_saving(
     tmp_path: Path, references: Any
 ) -> None:
     """Most patterns have two microbatches, so one worker has none."""
-    (tmp_path / "kill_the_saver").touch()
+    (tmp_path / "kill_in_step_42").touch()
+    (tmp_path / "kill_while_saving_46").touch()
     train(tmp_path, "--workers", "3", "--shards", "1", str(SCRIPT), *PATTERNS, "saving")
-    assert not (tmp_path / "kill_the_saver").exists()
+    assert not list(tmp_path.glob("kill_*"))
     check_saving(tmp_path, references)
     for name in PATTERNS:
         torch.testing.assert_close(
@@ -136,10 +137,9 @@ def test_three_workers_have_the_bits_of_one_also_if_one_dies_while_saving(
 
 
 @pytest.mark.usefixtures("no_orphans")
-def test_a_takeover_a_late_joiner_and_a_resume_change_no_bit_and_no_file(
+def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(
     tmp_path: Path, references: Any
 ) -> None:
-    """The gate is within a microbatch, so the others take over in the middle of a step."""
     result = train_with_faults(tmp_path, SCRIPT, "saving")
     assert (result["steps"], result["examples"]) == (50, 800)
     assert (tmp_path / "set_up").read_text().split() == ["once"] * 2  # the run, and the resumed one
