@@ -27,7 +27,7 @@ from typing import Any
 import torch
 import transformers
 from torch.utils.data import IterableDataset
-from tqdm import tqdm
+from tqdm import tqdm  # type: ignore[import-untyped]
 from transformers import ProgressCallback, Trainer, TrainerControl
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length, sort_checkpoints
