@@ -36,9 +36,10 @@ from nodes.frameworks.adapters.attributes import Attributes, Tallies
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
 from nodes.frameworks.adapters.files import in_main_worker, remove, staged
 from nodes.frameworks.data import Uncollated
-from nodes.frameworks.loop import Batch, Microbatch
+from nodes.frameworks.loop import Batch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state.framework import LOCAL
+from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.torch import run as torch_run
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
@@ -524,11 +525,13 @@ class _Training:
     def compute(self, batch: Batch, step: Callable[..., Any], sample: Callable[..., Any]) -> Any:
         """Compute a step together with the other workers, and return its loss.
 
-        The trainer adds up the losses of a step's n batches. Depending on the model and the subclass, a
-        loss is divided by n, by ``num_items_in_batch``, or by neither. A microbatch that is a whole
-        batch is therefore computed exactly as in one process. A smaller one is computed as if the step
-        had n batches just like it. In all three cases, n times its loss then is the loss of such a
-        step, and the real step's loss is a weighted mean of these.
+        The trainer adds up the losses of a step's batches. Depending on the model and the subclass, a
+        loss is a mean over its batch, or a sum that is divided by ``num_items_in_batch``. A whole batch
+        is computed exactly as in one process. For a part of one, both that number and the loss are
+        multiplied by the part's share. That weights a mean, and leaves the quotient as it is.
+
+        The share is that of the examples, because halving is exact, and bfloat16 amplifies rounding.
+        The script's own loss may be a mean over tokens without saying so, and gets their share instead.
 
         Args:
             batch: The step's examples.
@@ -542,17 +545,15 @@ class _Training:
         tallies = Tallies({type(trainer).__name__: trainer, "state": trainer.state}, _COUNTERS)
         wanted = self.run._description.microbatches
         batch._is_strict = wanted is None
+        is_own = any(map(is_user_defined, [trainer.compute_loss, type(trainer.model)]))
         for loaded in batch.microbatches("Trainer.training_step"):
-            microbatch, share = self.run._current_microbatch("training_step"), None
+            microbatch = self.run._current_microbatch("training_step")
             (inputs,), items = sample(iter([copy.copy(loaded)]))  # the trainer may pop the labels
-            if items is not None and total:
-                share = int(items) / total
-                is_whole = microbatch.fraction == 1 and not microbatch.is_probe
-                items = items * 0 + total if is_whole else items * batches
-            accelerator.backward, self.logs = (
-                partial(self._backward, microbatch, batches, share),
-                [],
-            )
+            share, tokens = microbatch.fraction, None if items is None else int(items)
+            if tokens is not None and total and not microbatch.is_probe:
+                share = tokens * batches / total if is_own and share < 1 else share
+                items = items * 0 + total * share
+            accelerator.backward, self.logs = partial(self._backward, batches, share, tokens), []
             try:
                 step(inputs, items)
             finally:
@@ -575,21 +576,22 @@ class _Training:
         return loss.to(trainer.args.device, torch.float32)
 
     def _backward(
-        self, microbatch: Microbatch, batches: int, share: float | None, loss: Any, **options: Any
+        self, batches: int, share: float, tokens: int | None, loss: Any, **options: Any
     ) -> None:
-        """Stand in for ``accelerator.backward``. ``share`` is the microbatch's part of the tokens."""
+        """Stand in for ``accelerator.backward`` in one of the microbatches of so many batches."""
+        microbatch, accelerator = (
+            self.run._current_microbatch("backward()"),
+            self._trainer.accelerator,
+        )
         divisor = torch_run.divisor_of(loss, microbatch.examples)
-        accelerator = self._trainer.accelerator
+        weight = tokens if divisor is None else divisor
         loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
         if accelerator.scaler is not None:
             loss = accelerator.scaler.scale(loss)
-        if share is not None and divisor is None:  # the loss is a mean over the tokens
-            weight, factor = share, share * batches
-        else:  # each batch counts the same, and the parts of a step's only batch by their divisors
-            weight, factor = divisor, microbatch.fraction if batches > 1 else None
-        if microbatch.fraction == 1 and not microbatch.is_probe:
-            self.run.backward(loss, reduction="sum", **options)
-        elif microbatch.is_probe or weight == 0 or factor is None:
+        # The run weights the parts of a step's only batch by their divisors, whose sum it learns last.
+        is_mean = batches == 1 and (divisor is not None or tokens is None)
+        if microbatch.is_probe or (microbatch.fraction < 1 and (is_mean or weight == 0)):
             self.run.backward(loss, weight=weight, **options)
         else:
-            self.run.backward(loss * factor, reduction="sum", **options)
+            share = share if divisor is None else microbatch.fraction
+            self.run.backward(loss * share, reduction="sum", **options)

@@ -123,6 +123,22 @@ def loss_that_ignores_the_count(directory: Path) -> Any:
 
 
 @case
+def own_mean_over_tokens(directory: Path) -> Any:
+    class Masked(Trainer):
+        def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+            mask = inputs["attention_mask"][:, 1:]
+            logits = model(inputs["input_ids"]).logits[:, :-1].transpose(1, 2)
+            losses = cross_entropy(logits, inputs["input_ids"][:, 1:], reduction="none")
+            return (losses * mask).sum() / mask.sum()
+
+        def get_batch_samples(self, *arguments: Any, **options: Any) -> Any:
+            batches, _ = super().get_batch_samples(*arguments, **options)
+            return batches, sum(one["attention_mask"][:, 1:].sum() for one in batches)
+
+    return Masked(llama(), arguments(directory, gradient_accumulation_steps=1), pad, texts(16))
+
+
+@case
 def stream(directory: Path) -> Any:
     """Its collator puts a batch into one row, which cannot be split afterward."""
 
