@@ -41,6 +41,7 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.torch import run as torch_run
+from nodes.frameworks.torch.losses import analyze
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -546,6 +547,7 @@ class _Training:
         wanted = self.run._description.microbatches
         batch._is_strict = wanted is None
         is_own = any(map(is_user_defined, [trainer.compute_loss, type(trainer.model)]))
+        is_own |= bool(trainer.compute_loss_func or trainer.label_smoother)
         for loaded in batch.microbatches("Trainer.training_step"):
             microbatch = self.run._current_microbatch("training_step")
             (inputs,), items = sample(iter([copy.copy(loaded)]))  # the trainer may pop the labels
@@ -553,7 +555,8 @@ class _Training:
             if tokens is not None and total and not microbatch.is_probe:
                 share = tokens * batches / total if is_own and share < 1 else share
                 items = items * 0 + total * share
-            accelerator.backward, self.logs = partial(self._backward, batches, share, tokens), []
+            accelerator.backward = partial(self._backward, batches, share, tokens, is_own)
+            self.logs = []
             try:
                 step(inputs, items)
             finally:
@@ -576,7 +579,13 @@ class _Training:
         return loss.to(trainer.args.device, torch.float32)
 
     def _backward(
-        self, batches: int, share: float, tokens: int | None, loss: Any, **options: Any
+        self,
+        batches: int,
+        share: float,
+        tokens: int | None,
+        is_own: bool,
+        loss: Any,
+        **options: Any,
     ) -> None:
         """Stand in for ``accelerator.backward`` in one of the microbatches of so many batches."""
         microbatch, accelerator = (
@@ -584,6 +593,8 @@ class _Training:
             self._trainer.accelerator,
         )
         divisor = torch_run.divisor_of(loss, microbatch.examples)
+        if divisor is None and is_own and batches == 1:  # it may divide by a sum of weights
+            divisor = analyze(loss).weight or tokens
         weight = tokens if divisor is None else divisor
         loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
         if accelerator.scaler is not None:

@@ -139,6 +139,17 @@ def own_mean_over_tokens(directory: Path) -> Any:
 
 
 @case
+def loss_function_with_weights(directory: Path) -> Any:
+    def loss(output: Any, labels: Any, **_: Any) -> Any:
+        logits, labels = output.logits[:, :-1].transpose(1, 2), labels[:, 1:]
+        weights = labels.clamp(min=0) ** 2
+        return (cross_entropy(logits, labels, reduction="none") * weights).sum() / weights.sum()
+
+    args = arguments(directory, gradient_accumulation_steps=1, num_train_epochs=1)
+    return Trainer(llama(), args, pad, texts(12), compute_loss_func=loss)
+
+
+@case
 def stream(directory: Path) -> Any:
     """Its collator puts a batch into one row, which cannot be split afterward."""
 
