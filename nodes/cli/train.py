@@ -253,7 +253,8 @@ def _print_result(result: Result) -> None:
             f"{result.status} after {pluralize(result.epochs, 'epoch')}, "
             f"{pluralize(result.steps, 'step')}{loss}"
         )
-        where = f" on {pluralize(result.peers, 'peer')}" if result.peers else ""
+        workers = len(result.time_breakdown["workers"]) if result.time_breakdown else 0
+        where = f" on {pluralize(workers, 'worker')}" if workers else ""
         device = f" ({result.device})" if result.device is not None else ""
         print(
             f"{result.seconds:.1f} s of training, {result.samples_per_second:,.0f} examples/s"

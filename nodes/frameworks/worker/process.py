@@ -186,6 +186,8 @@ class _Process:
         """Report success, now that the script's threads and exit handlers have ended too."""
         if os.getpid() == self._pid:
             self._worker.end(ScriptEnd(0))
+            if self._worker.dismissal == ScriptEnd(0):  # only this process's own output gets it now
+                echo("this worker has finished its part of the run")
 
 
 def describe_end(error: BaseException | None, script: str, *, joined: bool) -> ScriptEnd:

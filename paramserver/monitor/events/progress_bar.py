@@ -81,6 +81,8 @@ class TerminalProgress(ProgressDisplay):
         self._lines(event)
         if event["kind"] == "progress":
             self._content.run = event["run"]
+            if self._content.first is None and is_training(event["run"]):
+                self._content.first = event["run"]
         elif event["kind"] == "end":
             self._content.result = event["result"]
 
@@ -135,6 +137,7 @@ class _Content:
 
     def __init__(self) -> None:
         self.run: RunDocument | None = None
+        self.first: RunDocument | None = None  # the status when this command began to train
         self.result: Result | None = None
         self.script_status = ""
         self._widths: list[int] = []
@@ -212,7 +215,10 @@ class _Content:
         }
         if not total:  # a script's length may be unknown
             del fields["percent"]
-        speed = run["samples_per_second"] if total else 0
+        speed, first = run["samples_per_second"] if total else 0, self.first or run
+        # The run's own mean includes the attempts before a resume, which may have had other workers.
+        if total and run["examples"] > first["examples"] > 0 and run["seconds"] > first["seconds"]:
+            speed = (run["examples"] - first["examples"]) / (run["seconds"] - first["seconds"])
         if self.result is not None:
             fields["time"] = _format_duration(self.result.seconds)
         elif is_training(run) and speed > 0:

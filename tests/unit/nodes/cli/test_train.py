@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodes.cli.train import _print_result
+from paramserver.scheduler import TimeDocument
 from paramserver.training.result import Result
 
 
@@ -18,12 +19,14 @@ def test_summary_omits_missing_values(capsys: pytest.CaptureFixture[str]) -> Non
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps\n2.0 s of training, 70 examples/s\n"
     )
-    result.loss, result.peers, result.device = 0.5, 2, "numpy"
+    result.loss, result.peers, result.device = 0.5, 3, "numpy"
+    seconds: TimeDocument = {"compute": 0.3, "network": 0.62, "waiting": 0.08}
+    result.time_breakdown = {"total": seconds, "workers": {"a": seconds, "b": seconds}}
     result.bottleneck = "the workers' time: 30 % compute, 62 % network, 8 % waiting"
     _print_result(result)
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps, training loss 0.5000\n"
-        "2.0 s of training, 70 examples/s on 2 peers (numpy)\n"
+        "2.0 s of training, 70 examples/s on 2 workers (numpy)\n"
         "the workers' time: 30 % compute, 62 % network, 8 % waiting\n"
     )
 

@@ -128,6 +128,14 @@ def render(content: _Content, width: int) -> list[str]:
     return console.file.getvalue().splitlines()  # type: ignore[attr-defined, no-any-return]
 
 
+def test_the_time_left_ignores_the_speed_before_a_resume() -> None:
+    display = TerminalProgress()
+    for examples, seconds in ((5000, 500.0), (6000, 501.0)):
+        speed = {"examples": examples, "seconds": seconds, "samples_per_second": examples / seconds}
+        display({"kind": "progress", "run": state(total_examples=10_000, **speed)})
+    assert render(display._content, 80)[0].rstrip().endswith("0:04 left")
+
+
 def test_bar_fits_and_fills_the_width() -> None:
     content = _Content()
     content.run = state(evicted={"worker-2": "gone", "drained": "shutdown"}, left=["drained"])
