@@ -208,6 +208,7 @@ class Accelerator(accelerate.Accelerator):
             loop.check(_is_gated, indexed=bool(counters), batches=batches)
             self._checked.add(place)
         run, script, self._batches, self._loop = self.run, self.run._script, batches, loop
+        run._helpers = {"self": loop.value_of("self")}
         run._splits_batches = batches == 1  # each batch's mean over tokens needs the whole batch
         # The passes are counted in the run's state, because a joining worker skips some.
         passes, is_new = run._phase.setdefault("passes", {}), script.was_saved_in_loop

@@ -26,6 +26,9 @@ Key = tuple[Any, ...]
 """The name of an object, the name of its attribute, and any keys below that."""
 _MAX_DEPTH = 4
 _MAX_ENTRIES = 1000
+_MAX_BYTES = 1 << 20
+_REGISTERED = ("_parameters", "_buffers")
+"""The dicts of a module whose tensors the run itself watches."""
 
 
 class Attributes:
@@ -111,26 +114,26 @@ class Tallies:
         """Undo the changes so far. Return the key of each, whether it is an addition, and its value.
 
         Raises:
-            UserError: A number that is no counter has changed.
+            UserError: Anything else has changed in place, or a number that is no counter.
         """
         changes = []
         for key, parent, value, mark in list(_walk(self._root, ())):
             old, old_mark = self._before.get(key, (None, None))
-            if isinstance(value, list) and value is old:
+            if isinstance(value, list) and value is old and mark >= old_mark:
                 changes += [(key, True, value[old_mark:])] if mark > old_mark else []
                 del value[old_mark:]
             elif isinstance(value, list) and key not in self._before:
                 changes.append((key, True, parent.pop(key[-1])))
-            elif isinstance(value, list):
+            elif isinstance(value, list) and value is not old:
                 changes.append((key, False, value))
                 parent[key[-1]] = old
             elif key[-1] in self._counters:
                 changes.append((key, True, value - old))
                 parent[key[-1]] = old
-            elif old_mark not in (None, mark):
+            elif old_mark not in (None, mark) and (value is old or not getattr(value, "ndim", 0)):
                 raise UserError(
                     f"a microbatch changes {'.'.join(map(str, key))}, but each worker computes only "
-                    "some microbatches: append to a list instead, or read state.global_step"
+                    "some microbatches: append to a list, or change it in a hook of the whole step"
                 )
         return changes
 
@@ -147,8 +150,10 @@ class Tallies:
 
 
 def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, Any], Any, Any]]:
-    """Yield the key, parent and value of each list and number, and a mark that changes with it."""
+    """Yield the key, parent and value of all that may be a tally, and a mark that changes with it."""
     for name, value in parent.items():
+        if name == "_modules":  # whose metrics the adapter combines
+            continue
         if isinstance(value, dict) and len(path) < _MAX_DEPTH and len(value) < _MAX_ENTRIES:
             yield from _walk(value, (*path, name))
         elif isinstance(value, list | deque):
@@ -160,3 +165,7 @@ def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, An
                 value,
                 repr(value.item() if TORCH.is_tensor(value) else value),
             )
+        elif hasattr(type(value), "metric_state"):  # a metric of torchmetrics, or a collection
+            yield (*path, name), parent, value, _fingerprint(value.metric_state, MAX_ELEMENTS)
+        elif TORCH.is_tensor(value) and value.nbytes <= _MAX_BYTES and path[-1] not in _REGISTERED:
+            yield (*path, name), parent, value, _fingerprint(value, 1)

@@ -170,6 +170,8 @@ class _Body:
                 self._is_after = True
                 self.own -= set(map(ast.unparse, getattr(node.value, "args", [])[:1]))
                 continue
+            if "end_of_dataloader" in " ".join(map(ast.unparse, _head(node))):
+                self._refuse(node, "compare an index with len(loader), not end_of_dataloader")
             if not context.is_guarded:
                 self._inherited |= reads - self._assigned
                 self._check_repeatable(node, reads, stores, context)

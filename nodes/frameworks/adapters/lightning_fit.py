@@ -213,9 +213,11 @@ class Fit:
         run, step = self.run, self.run.split(batch) if self._is_whole else self._batch
         step._is_strict = run._description.microbatches is None
         helpers = {k: v for k, v in vars(self._module).items() if _is_plain_object(v)}
-        tallies = Tallies({type(self._module).__name__: self._module} | helpers, ())
+        for index, config in enumerate(self._trainer.lr_scheduler_configs):
+            helpers[f"lr_schedulers()[{index}]"] = config.scheduler
         earlier = _swap_gradients(dict.fromkeys(run._names))
         with contextlib.closing(logs.StepLogs(self._module)) as held:
+            tallies = Tallies({type(self._module).__name__: self._module} | helpers, ())
             for microbatch in step.microbatches("training_step"):
                 current = run._current_microbatch("training_step")
                 loss, extra = self._compute(microbatch, training_step)

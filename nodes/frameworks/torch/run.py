@@ -17,6 +17,7 @@ from nodes.frameworks.group import Total
 from nodes.frameworks.loop import Batch, ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import is_generator
+from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
@@ -28,7 +29,9 @@ from paramserver.errors import UserError
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
 WATCHED_STEPS = 16
-"""For so many steps, the run checks that the script trains no tensor that it has not registered."""
+"""For so many steps, the run checks that the script changes no tensor without the run's knowledge."""
+COUNTING_LOOPS = 8
+"""An integer counts microbatches if it has grown in each of the first so many loops over them."""
 
 
 def prepare(
@@ -83,6 +86,8 @@ class TorchRun(Run):
         self._unknown: dict[
             int, tuple[Any, Any]
         ] = {}  # what else gets a gradient, with some values
+        self._helpers: dict[str, Any] = {}  # other objects whose methods a microbatch may call
+        self._growth: dict[str, list[bool]] = {}  # whether each integer has grown in each loop
         self._optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
         self._scalers = [one for one in objects if isinstance(one, torch.amp.GradScaler)]
         self._find_tensors()
@@ -204,6 +209,7 @@ class TorchRun(Run):
 
     def _begin_microbatches(self, batch: Batch) -> None:
         super()._begin_microbatches(batch)
+        self._watched = self._watch()
         for name, module in self._modules.items() if not self.step else ():
             if isinstance(module, torch.nn.RNNBase | torch.nn.MultiheadAttention):
                 hook = partial(_refuse_split_sequences, name, self)
@@ -211,7 +217,41 @@ class TorchRun(Run):
 
     def _end_microbatches(self, batch: Batch, total: Total) -> None:
         self._hooks.close()
+        for name, new in self._watch().items():
+            old = self._watched.get(name, 0 if type(new) is int else new)
+            if type(new) is type(old) is int:
+                (growth := self._growth.setdefault(name, [])).append(new > old)
+                is_changed = growth == [True] * COUNTING_LOOPS
+            else:
+                is_changed = not torch.equal(new, old)
+            if is_changed:
+                raise UserError(
+                    f"each microbatch changes {name}, but a worker computes any number of them: change "
+                    "it once per step, outside the loop over the batch, training_step and forward"
+                )
         super()._end_microbatches(batch, total)
+
+    def _watch(self) -> dict[str, Any]:
+        """Return the integers of the script's own modules, and samples of the untrained parameters.
+
+        A momentum encoder is usually updated through ``.data``, which no version counter notices.
+        """
+        if self.step >= WATCHED_STEPS:
+            return {}
+        trained = {p for one in self._optimizers for g in one.param_groups for p in g["params"]}
+        return {
+            name: _sample(one)
+            for one, name in self._names.items()
+            if type(one) is torch.nn.Parameter  # a quantized one is of a subclass
+            and one.dtype in FLOAT_TYPES
+            and not (one.requires_grad and one in trained)
+        } | {
+            f"{name}.{key}": value
+            for name, owner in (self._modules | self._helpers).items()
+            if is_user_defined(type(owner))
+            for key, value in getattr(owner, "__dict__", {}).items()
+            if type(value) is int
+        }
 
     def _gradients(self) -> TorchGradients:
         if self._optimized != self._count_optimized():

@@ -237,6 +237,25 @@ def test_a_function_that_adds_up_microbatches_is_refused() -> None:
             accelerator.backward(loss_of(x))
 
 
+def test_a_method_that_counts_microbatches_is_refused() -> None:
+    accelerator, model, _, data = prepared()
+
+    class Annealing:
+        calls = 0
+
+        def loss_of(self, x: Any) -> Any:
+            self.calls += 1
+            return model(x).mean() / self.calls
+
+        def train(self) -> None:
+            for _ in range(2):
+                for x, _ in data:
+                    accelerator.backward(self.loss_of(x))
+
+    with pytest.raises(UserError, match=r"each microbatch changes self\.calls"):
+        Annealing().train()
+
+
 def test_a_backward_pass_that_the_check_cannot_see_is_refused() -> None:
     accelerator, model, _, data = prepared()
 

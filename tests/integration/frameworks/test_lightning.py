@@ -164,6 +164,15 @@ class Meter:
     total = 0.0
 
 
+class Annealing(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls = 0
+
+    def forward(self) -> None:
+        self.calls += 1
+
+
 @pytest.mark.parametrize(
     ("effect", "named"),
     [
@@ -173,6 +182,12 @@ class Meter:
         (lambda model, x: setattr(model.meter, "total", float(x.sum())), "meter.total"),
         (lambda model, x: (model.mean.update(x), model.mean.compute()), r"mean\.compute\(\)"),
         (lambda model, x: model.pearson.update(x[:, 0], x[:, 1]), "PearsonCorrCoef"),
+        (lambda model, x: model.by_stage["train"].update(x), "by_stage.train"),
+        (lambda model, x: model.sums.add_(x.sum(0)), "Model.sums"),
+        (lambda model, x: model.history.clear(), "Model.history"),
+        (lambda model, x: model.lr_schedulers().step(), r"lr_schedulers\(\)"),
+        (lambda model, x: model.teacher.weight.data.mul_(0.9), "teacher.weight"),
+        (lambda model, x: model.annealing(), "annealing.calls"),
     ],
 )
 def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named: str) -> None:
@@ -182,6 +197,12 @@ def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named
             self.count, self.total, self.meter = 0, torch.zeros(()), Meter()
             self.mean, self.pearson = torchmetrics.MeanMetric(), torchmetrics.PearsonCorrCoef()
             self.meter.total = 0.0
+            self.by_stage, self.sums = {"train": torchmetrics.MeanMetric()}, torch.zeros(6)
+            self.teacher, self.annealing = torch.nn.Linear(2, 2).requires_grad_(False), Annealing()
+
+        def configure_optimizers(self) -> Any:
+            optimizer = super().configure_optimizers()
+            return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1)]
 
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             effect(self, batch[0])

@@ -106,6 +106,7 @@ def test_code_that_no_share_can_change_is_accepted(place: str, code: str, tmp_pa
         ("after", GUARD + "correct += score(outputs)", "`outputs` has only one microbatch"),
         ("after", GUARD + "examples += len(batch)", "`batch` has only one microbatch"),
         ("later", "print(outputs.loss)", "line 8: `outputs` has only one microbatch"),
+        ("after", "if loader.end_of_dataloader: optimizer.step()", r"len\(loader\)"),
     ],
 )
 def test_code_that_depends_on_the_share_is_refused(
