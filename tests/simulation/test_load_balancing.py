@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.scheduler.dispatch.step import COLD_STEPS
+from paramserver.scheduler.machine.review import MIN_REVIEWS
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.worker.compute_thread import ComputeThread
 from tests.harness.simulation.cluster import Cluster, Member
@@ -224,7 +226,7 @@ def test_elastic_run_adapts_its_microbatches_to_unequal_hosts(
     train: Train, slowdowns: tuple[float, ...], expected: float
 ) -> None:
     async def observe(run: Experiment) -> None:
-        await run.after_steps(3)
+        await run.after_steps(COLD_STEPS + MIN_REVIEWS)
         assert await run.speedup() == pytest.approx(expected, rel=0.05)
         assert (len(run.notices()), run.notices("hint")) == (1, [])
 

@@ -189,7 +189,8 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
     if exchange.by_slice:
         stripes = min(slices, MAX_STRIPES) if primaries > 1 else 1
         requests = pushing * slices + pulling * stripes * exchange.compressed
-        batches, metadata = min(STEP_LANES * exchange.links, backups * slices), 80
+        # The slices that close while all lanes are busy share one more message.
+        batches, metadata = min((STEP_LANES + 1) * exchange.links, backups * slices), 80
     away = 1 - exchange.cluster.colocated / workers  # one worker shares the scheduler's peer
     per_second = {
         "Reports": (2 * reports * away, reported * away),

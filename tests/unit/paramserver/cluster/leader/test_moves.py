@@ -24,7 +24,7 @@ from tests.unit.paramserver.cluster.leader.test_scenarios import member, registe
 
 A, B, C = (member(name, name) for name in "abc")
 SLICE_BYTES = 4 << 20
-LARGE = TableSpec(size=120 << 20, optimizer=Optimizer(name="adam"))
+LARGE = TableSpec(size=120 << 20, min_slice_bytes=SLICE_BYTES, optimizer=Optimizer(name="adam"))
 
 
 def with_late_shard(tables: int = 1) -> LeaderView:
