@@ -12,6 +12,7 @@ from scripts.benchmarks.suites.jobs import Job, image_keys, set_options, text_ke
 from scripts.benchmarks.suites.lan import MLP, scenarios
 from scripts.benchmarks.suites.scaling.emulated import seconds_per_step
 from scripts.benchmarks.suites.steady_run import Period, Periods, seconds_per_example
+from scripts.benchmarks.suites.torch import trainer
 from scripts.benchmarks.suites.train import workloads
 
 PERIODS = Periods(warmup=Period(1.0, 3), window=Period(2.0, 4))
@@ -71,5 +72,7 @@ def test_lan_ranks_get_equal_shares_of_the_batch(tmp_path: Path) -> None:
     images = image_keys(tmp_path, quick=True)
     mlp, text = Job("mnist", images).with_keys(MLP), text_keys(tmp_path)
     for scenario in scenarios(mlp, Job("lenet", images), Job("charlm-transformer", text)):
-        recipe = load_recipe(scenario.job.recipe, sets=set_options(scenario.job.overrides)).config
-        assert recipe.train.batch_size % scenario.hosts == 0
+        size = trainer.BATCH_SIZE
+        if (job := scenario.job) is not None:
+            size = load_recipe(job.recipe, sets=set_options(job.overrides)).config.train.batch_size
+        assert size % scenario.hosts == 0
