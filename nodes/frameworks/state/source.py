@@ -78,8 +78,13 @@ def flow_of(filename: str, line: int, lines: range) -> Flow:
     functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
     scope: Any = [tree, *(one for one in functions if line in lines_of(one))][-1]
     names = [one.name for one in functions]
-    unique = {one.name: one for one in functions if names.count(one.name) == 1}
-    found = list(_accesses(scope.body, unique))
+    known = {one.name: one for one in functions if names.count(one.name) == 1}
+    for outer in ast.walk(tree):  # of several with one name, the innermost visible one counts
+        is_scope = isinstance(outer, ast.FunctionDef | ast.ClassDef)
+        if outer is tree or (is_scope and line in lines_of(outer)):
+            children = [*ast.iter_child_nodes(outer)]
+            known |= {one.name: one for one in functions if one in children}
+    found = list(_accesses(scope.body, known))
     after = [one for one in found if one.line >= lines.stop]
     inside, paths = [one for one in found if one.line in lines], [after]
     for loop in ast.walk(scope):

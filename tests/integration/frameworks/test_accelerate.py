@@ -250,7 +250,7 @@ def test_a_method_that_counts_microbatches_is_refused() -> None:
         def train(self) -> None:
             for _ in range(2):
                 for x, _ in data:
-                    accelerator.backward(self.loss_of(x))
+                    accelerator.backward(type(self).loss_of(self, x))  # hidden from the source
 
     with pytest.raises(UserError, match=r"each microbatch changes self\.calls"):
         Annealing().train()

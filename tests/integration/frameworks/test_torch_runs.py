@@ -97,7 +97,8 @@ def test_a_faulty_worker_is_quarantined_and_drifting_ones_are_named(tmp_path: Pa
 def test_the_documented_example(tmp_path: Path) -> None:
     example = ROOT / "examples/pytorch_digits.py"
     for document in ("README.md", "docs/how-to/pytorch.md"):
-        (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
+        diffs = re.findall(r"```diff\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
+        (diff,) = (one for one in diffs if "paramserver.torch" in one)
         assert diff.count("\n+") <= 5
         for part in diff.split(" ...\n"):
             assert re.sub(r"(?m)^(-.*\n|.)", "", part) in example.read_text()
