@@ -1,4 +1,4 @@
-"""An accelerate script computes what it does in one process, with the same bits on any workers."""
+"""An accelerate script computes what it does in one process, bit-identically on any workers."""
 
 from __future__ import annotations
 

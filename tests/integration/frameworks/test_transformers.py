@@ -1,4 +1,4 @@
-"""A prepared ``Trainer`` computes what the plain one does, and the same bits under faults."""
+"""A prepared ``Trainer`` computes what the plain one does, and is bit-identical under faults."""
 
 from __future__ import annotations
 
