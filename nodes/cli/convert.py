@@ -67,6 +67,16 @@ def export(
     preprocessing: Annotated[
         bool, typer.Option(help="Include the preprocessing, so that the inputs are raw values.")
     ] = True,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FILE",
+            help="A sparse model's training data, for its string ids. Defaults to the run's.",
+        ),
+    ] = None,
+    sql: Annotated[
+        str | None, typer.Option(help="The query that derives the model's columns from that data.")
+    ] = None,
     json_: Json = False,
 ) -> None:
     """Export a trained model to ONNX, for phones, browsers and other languages.
@@ -74,7 +84,9 @@ def export(
     Examples:
         paramserver export runs/NAME --output model.onnx
     """
-    signature = export_onnx(load_run(model), output, preprocessing=preprocessing)
+    signature = export_onnx(
+        load_run(model), output, preprocessing=preprocessing, data=data, sql=sql
+    )
     rows = [(one.role, one.name, one.type, one.description) for one in signature]
     document = {"output": str(output), "tensors": [one._asdict() for one in signature]}
     print_result(document, [f"wrote {output}", *format_columns(rows)], json_=json_)

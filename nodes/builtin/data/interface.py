@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -27,6 +27,7 @@ class InputOptions:
         known_ids: Tells which ids a sparse model has weights for, so that unknown ids are reported.
         labeled: Read the labels too: class indices, or targets in their original units. Without
             labels every row needs a result, so none is left out.
+        observe: Called with each Arrow batch of a tabular model's columns, before preprocessing.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -34,6 +35,7 @@ class InputOptions:
     sql: str | None = None
     known_ids: KnownIds | None = None
     labeled: bool = False
+    observe: Callable[[Any], None] | None = None
 
 
 class ModelInputs(NamedTuple):

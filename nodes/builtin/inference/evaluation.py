@@ -145,7 +145,7 @@ def _load_recipe_dataset(
     """
     try:
         config = DataConfig.model_validate(
-            {**trained.recipe.get("data", {}), **_data_paths(trained.path)}
+            {**trained.recipe.get("data", {}), **data_paths(trained.path)}
         )
     except (ValidationError, TypeError):
         raise DataError(
@@ -186,7 +186,7 @@ def _in_run_directory(data: Path | None, model: Path) -> bool:
     return data is not None and data.name == ARRAYS_FILE and data.parent in model.absolute().parents
 
 
-def _data_paths(model: Path) -> dict[str, object]:
+def data_paths(model: Path) -> dict[str, object]:
     """Return the data paths of a model's run, from the result or the checkpoints next to the model."""
     from paramserver.checkpoint import newest_manifest  # slow to import
 

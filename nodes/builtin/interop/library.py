@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.interop.keras.container import read_isolated
@@ -92,24 +92,34 @@ class TensorSignature(NamedTuple):
 
 
 def export_onnx(
-    model: str | Path | TrainedModel, path: str | Path, *, preprocessing: bool = True
+    model: str | Path | TrainedModel,
+    path: str | Path,
+    *,
+    preprocessing: bool = True,
+    data: Any = None,
+    sql: str | None = None,
 ) -> list[TensorSignature]:
     """Write a trained model as an ONNX file (opset 17) with a dynamic batch axis.
 
-    A model that was trained on tabular data has one input per column; any other model has a single
-    input named ``input``. A classifier has the outputs ``probabilities`` and ``label``, and a
-    regression model has ``predictions``.
+    A model that was trained on tabular data has one input per column. Any other model has the inputs of
+    ``model.inputs``, or a single one named ``input``. A classifier has the outputs ``probabilities``
+    and ``label``, and a regression model has ``predictions``.
 
     Args:
         model: A model, or a path that `paramserver.load` accepts.
         path: The file to write; it must end in ``.onnx``.
-        preprocessing: If False, the only input is ``features``, which must be preprocessed already.
+        preprocessing: If False, the input is ``features``, which must be preprocessed already. A sparse
+            model also takes ``ids`` and ``values``.
+        data: The file or data frame that a sparse model was trained on, or a list of them. It supplies
+            the strings behind the model's ids. Defaults to the training file of the model's run.
+        sql: The query that derives the model's columns from ``data``.
 
     Returns:
         The inputs and outputs.
 
     Raises:
-        ModelError: ONNX cannot express a preprocessing step. The message names all such steps.
+        ModelError: ONNX cannot express some preprocessing steps, which the message names; the sparse
+            tables have more than 2 million rows; or ``data`` lacks some of their ids.
         NotReady: The extra ``onnx`` is not installed, or the file cannot be written.
         UserError: ``path`` is invalid.
     """
@@ -122,7 +132,8 @@ def export_onnx(
     from nodes.builtin.interop.onnx.export import to_onnx
 
     trained = model if isinstance(model, TrainedModel) else load(model)
-    exported = to_onnx(trained, preprocessing=preprocessing)
+    sources = data if isinstance(data, list) else [] if data is None else [data]
+    exported = to_onnx(trained, preprocessing=preprocessing, data=sources, sql=sql)
     write_atomic(path, exported.SerializeToString())
     signature = []
     for role, values in (("input", exported.graph.input), ("output", exported.graph.output)):

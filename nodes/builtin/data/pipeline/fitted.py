@@ -213,7 +213,7 @@ class FittedPipeline(Section):
         return {name: column for name, column in final if column.kind in ID_KINDS}
 
     @cached_property
-    def _fields(self) -> set[str]:
+    def fields(self) -> set[str]:
         """The names of the `id_columns` that have exactly one id per row."""
         lists = {one.name for one in self.inputs if one.kind in ("tokens", "list", "sparse")}
         return {
@@ -223,7 +223,7 @@ class FittedPipeline(Section):
         }
 
     @cached_property
-    def _feature_ids(self) -> dict[str, Ints]:
+    def feature_ids(self) -> dict[str, Ints]:
         """The ids that stand for the features of each column of sparse features.
 
         Each array has one id per feature, and a last id for rows that have none of the features.
@@ -239,8 +239,8 @@ class FittedPipeline(Section):
     @property
     def ids(self) -> IdSchema | None:
         """The schema of the ids that the pipeline produces for a sparse model; None for a dense one."""
-        fixed = len(self._fields) == len(self.id_columns)
-        return IdSchema(len(self._fields) if fixed else None) if self.sparse else None
+        fixed = len(self.fields) == len(self.id_columns)
+        return IdSchema(len(self.fields) if fixed else None) if self.sparse else None
 
     @property
     def dense_width(self) -> int:
@@ -360,8 +360,8 @@ class FittedPipeline(Section):
             assert isinstance(part, Ragged)
             if not (finite := np.abs(part.values) <= FLOAT32_MAX).all():
                 raise _not_finite(name, np.unique(part.rows[~finite]))
-            if name in self._feature_ids:
-                part = _to_ids(part, self._feature_ids[name], field=name in self._fields)
+            if name in self.feature_ids:
+                part = _to_ids(part, self.feature_ids[name], field=name in self.fields)
             if self.sparse and known_ids is not None:
                 report.count("unknown ids", name, _count_unknown(part, known_ids))
             parts.append((part, first))

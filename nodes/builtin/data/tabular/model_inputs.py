@@ -95,6 +95,8 @@ def read_as_trained(
             chunk, y = reader.labels(complete) if labels else (complete, None)
             if len(chunk):
                 renamed = chunk.batch.select(names).rename_columns(trained_names)
+                if options.observe is not None:
+                    options.observe(renamed)
                 valid, x = reader.encode(replace(chunk, batch=renamed), encode)
                 yield x, None if y is None else y[valid]
         reader.finish()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -13,16 +14,29 @@ from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor
 from nodes.builtin.interop.onnx.layers import add_network
 from nodes.builtin.interop.onnx.preprocessing import (
-    add_preprocessing,
+    add_array_inputs,
+    add_pipeline,
+    check_steps,
 )
+from nodes.builtin.interop.onnx.sparse import Entries
+from nodes.builtin.interop.onnx.vocabulary import Vocabulary
 from nodes.errors import ModelError
 from paramserver import __version__
 
-MAX_WEIGHT_BYTES = (2 << 30) - (64 << 20)
+MAX_FILE_BYTES = (2 << 30) - (1 << 20)
 """A Protocol Buffers message, and so an ONNX file, is limited to 2 GiB."""
+MAX_WEIGHT_BYTES = (2 << 30) - (64 << 20)
+MAX_SPARSE_ROWS = 2_000_000
+"""The most rows of all sparse tables together. A runtime builds hash tables of their ids on loading."""
 
 
-def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
+def to_onnx(
+    trained: TrainedModel,
+    *,
+    preprocessing: bool = True,
+    data: Sequence[Any] = (),
+    sql: str | None = None,
+) -> Any:
     """Convert a model to ONNX; see `paramserver.export_onnx` for its inputs and outputs.
 
     Returns:
@@ -31,27 +45,47 @@ def to_onnx(trained: TrainedModel, *, preprocessing: bool = True) -> Any:
     Raises:
         ModelError: ONNX cannot express a layer or a preprocessing step, or the model is too large.
     """
-    if trained.rows:
+    tables = trained.rows.values()
+    if (rows := sum(map(len, tables))) > MAX_SPARSE_ROWS:
         raise ModelError(
-            f"{trained.path}: ONNX cannot express layer {next(iter(trained.rows))}'s sparse table: "
-            "serve the model with `paramserver serve`"
+            f"{trained.path}: its sparse tables have {rows:,} rows, and ONNX export is limited to "
+            f"{MAX_SPARSE_ROWS:,}: serve the model with `paramserver predict --listen`"
         )
-    if trained.weights.nbytes > MAX_WEIGHT_BYTES:
-        raise ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
+    too_large = ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
+    if trained.weights.nbytes + sum(one.arrays[1].nbytes for one in tables) > MAX_WEIGHT_BYTES:
+        raise too_large
     g, schema, model = OnnxGraph(), trained.schema, trained.model
     metadata = {"class_names": json.dumps(schema.labels)} if schema.labels else {}
     shape = schema.shape
-    if preprocessing:
-        x = add_preprocessing(g, schema)
+    entries = None
+    if not preprocessing:
+        x = g.input("features", np.float32, shape, "preprocessed features") if model.inputs else ""
+        if trained.rows:
+            entries = Entries(
+                g.input("ids", np.int64, ("entries",), "preprocessed ids"),
+                g.input(
+                    "values", np.float32, ("entries",), "the value of each id; NaN for padding"
+                ),
+            )
+    elif schema.tabular is None:
+        if trained.rows:
+            raise ModelError(f"{trained.path}: has no pipeline for its ids: add --no-preprocessing")
+        x = add_array_inputs(g, schema, model.config.inputs)
     else:
-        x = g.input("features", np.float32, shape, "preprocessed features")
+        pipeline = load_pipeline(schema.tabular)
+        check_steps(pipeline)
+        vocabulary = Vocabulary(trained, pipeline)
+        vocabulary.complete(data, sql)
+        x, entries = add_pipeline(g, pipeline, vocabulary, from_query=schema.tabular.from_query)
     if schema.tabular is not None and not preprocessing:
         metadata["feature_names"] = json.dumps(load_pipeline(schema.tabular).feature_names())
     if schema.image is not None:
         metadata["image"] = schema.image.model_dump_json()
-    outputs = add_network(g, model, trained.weights, x, shape)
+    outputs = add_network(g, model, trained.weights, x, shape, entries, trained.rows)
     g.scope = "outputs"
     (_add_classes if schema.task == "classification" else _add_values)(g, trained, outputs)
+    if g.size > MAX_FILE_BYTES:  # with the vocabularies
+        raise too_large
     name = str(trained.recipe.get("name", "model"))
     result = g.build(name, producer_name="paramserver", producer_version=__version__)
     helper.set_model_props(result, metadata)

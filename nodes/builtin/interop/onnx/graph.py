@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -30,7 +30,7 @@ def element_type(dtype: npt.DTypeLike) -> int:
     return int(helper.np_dtype_to_tensor_dtype(np.dtype(dtype)))
 
 
-def _value_info(name: str, dtype: npt.DTypeLike, shape: Sequence[int], doc: str = "") -> Any:
+def _value_info(name: str, dtype: npt.DTypeLike, shape: Sequence[int | str], doc: str = "") -> Any:
     return helper.make_tensor_value_info(name, element_type(dtype), [BATCH, *shape], doc)
 
 
@@ -49,6 +49,11 @@ class OnnxGraph:
         self._outputs: list[Any] = []
         self._names: set[str] = set()
 
+    @property
+    def size(self) -> int:
+        """The number of bytes of the nodes and constants when they are serialized."""
+        return sum(int(one.ByteSize()) for one in (*self._nodes, *self._constants))
+
     def _unique(self, name: str) -> str:
         while name in self._names:
             name += "_"
@@ -58,8 +63,10 @@ class OnnxGraph:
     def _internal(self, label: str) -> str:
         return self._unique(f"{self.scope}/{label}_{len(self._names)}")
 
-    def input(self, name: str, dtype: npt.DTypeLike, shape: Sequence[int], doc: str) -> Tensor:
-        """Declare an input of the shape [batch, *shape]."""
+    def input(
+        self, name: str, dtype: npt.DTypeLike, shape: Sequence[int | str], doc: str
+    ) -> Tensor:
+        """Declare an input of the shape [batch, *shape]. A string names an axis of any size."""
         name = self._unique(name)
         self._inputs.append(_value_info(name, dtype, shape, doc))
         return name
@@ -93,6 +100,21 @@ class OnnxGraph:
     def reshape(self, x: Tensor, *shape: int) -> Tensor:
         """Reshape to [-1, *shape]."""
         return self("Reshape", x, ints(-1, *shape))
+
+    def unsqueeze(self, x: Tensor) -> Tensor:
+        """Append an axis of size 1."""
+        return self("Unsqueeze", x, ints(-1))
+
+    def lookup(
+        self, x: Tensor, table: Mapping[str, int] | Mapping[int, int], default: int
+    ) -> Tensor:
+        """Replace each string or int64 of ``x`` by its int64 value in ``table``, or by ``default``."""
+        keys = list(table) or [0]  # the operator needs at least one key
+        attributes = {
+            "keys_strings" if isinstance(keys[0], str) else "keys_int64s": keys,
+            "values_int64s": list(table.values()) or [default],
+        }
+        return self("LabelEncoder", x, domain="ai.onnx.ml", default_int64=default, **attributes)
 
     def cast(self, x: Tensor, dtype: npt.DTypeLike) -> Tensor:
         """Convert to another element type."""

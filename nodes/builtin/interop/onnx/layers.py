@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import reduce
 from typing import Any
 
 import numpy as np
 
-from nodes.builtin.interop.onnx import activations, sequences
+from nodes.builtin.interop.onnx import activations, sequences, sparse
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor, ints
 from nodes.builtin.models.graph import INPUT_VERTEX, VertexRef
 from nodes.builtin.models.layers import elementwise, merging, rearranging
@@ -26,16 +26,24 @@ from nodes.builtin.models.layers.sequences import (
     PositionEmbedding,
     Recurrent,
 )
+from nodes.builtin.models.layers.sparse import Interactions, SparseLayer
 from nodes.builtin.models.layers.wrappers import TimeDistributed, WithoutWeights
 from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
 from paramserver.base import Floats
+from paramserver.checkpoint import MappedRows
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.ops.max_norm import max_norm_reference
 
 
 def add_network(
-    g: OnnxGraph, model: Model, weights: Floats, x: Tensor, shape: Shape
+    g: OnnxGraph,
+    model: Model,
+    weights: Floats,
+    x: Tensor,
+    shape: Shape,
+    entries: sparse.Entries | None,
+    rows: Mapping[str, MappedRows],
 ) -> list[Tensor]:
     """Add a model's layers to an ONNX graph.
 
@@ -45,6 +53,8 @@ def add_network(
         weights: float32 [model.size].
         x: Its preprocessed input, float32 [batch, *shape].
         shape: The shape of one example in ``x``. Its product must be the model's number of features.
+        entries: Its ids, if it has sparse layers.
+        rows: Its sparse tables by name.
 
     Returns:
         The output of each head, [batch, *head.source.shape].
@@ -63,7 +73,11 @@ def add_network(
         tensors = [weights[one.span].reshape(one.shape) for one in model.vertex_tensors[index]]
         inputs, shapes = list(map(read, vertex.sources)), [one.shape for one in vertex.sources]
         try:
-            value = _convert(g, layer, tensors, inputs, shapes)
+            if isinstance(layer, SparseLayer):
+                assert entries is not None
+                value = sparse.sparse_layer(g, layer, tensors, entries, rows[layer.table])
+            else:
+                value = _convert(g, layer, tensors, inputs, shapes)
         except ModelError as error:
             raise ModelError(f"layer {vertex.name}: {error}") from None
         values[index] = activations.activate(g, layer.activation, value), layer.outputs
@@ -114,6 +128,8 @@ def _convert(
             return g("LayerNormalization", x, *weights, axis=-1, epsilon=layer.epsilon)
         case DenseEmbedding():
             return sequences.embedding(g, layer, weights[0], x)
+        case Interactions():
+            return sparse.interactions(g, layer, x, shapes[0][1])
         case PositionEmbedding():
             return g("Add", x, weights[0])
         case Lstm() | Recurrent():

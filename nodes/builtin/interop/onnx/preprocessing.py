@@ -2,28 +2,32 @@
 
 The steps of a tabular pipeline compute in float64, as they do in training.
 
-Between steps, a numeric column has the shape [batch, 1], and NaN marks a missing value. A categorical
-column has the shape [batch], and "" marks a missing value.
+Between steps, a column of numbers or categories has the shape [batch, 1]. NaN marks a missing number,
+and "" a missing category.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.pipeline.fitted import Drop, FittedPipeline
+from nodes.builtin.data.pipeline.hashing import MISSING_ID
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations import numbers
 from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
+from nodes.builtin.data.pipeline.operations.ids import MakeIds
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.data.tabular.model_inputs import load_pipeline
+from nodes.builtin.interop.onnx.categories import Spelling, encode
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Operand, Tensor, ints
+from nodes.builtin.interop.onnx.sparse import Entries
+from nodes.builtin.interop.onnx.vocabulary import Vocabulary
 from nodes.errors import ModelError
 
 MAX_SPARSE_WIDTH = 1 << 20
@@ -35,22 +39,14 @@ _NUMERIC = (
 _NAN, _ZERO = np.float64(np.nan), np.float64(0)
 
 
-def add_preprocessing(g: OnnxGraph, schema: Schema) -> Tensor:
-    """Add a model's raw inputs, and return its features, float32 [batch, *schema.shape].
-
-    Raises:
-        ModelError: ONNX cannot express a step.
-    """
-    if schema.tabular is None:
-        return _add_array_input(g, schema)
-    pipeline = load_pipeline(schema.tabular)
+def check_steps(pipeline: FittedPipeline) -> None:
+    """Raise `ModelError` if ONNX cannot express some steps of a pipeline."""
     if steps := _unsupported_steps(pipeline):
         named = "; ".join(f"{', '.join(steps[name])} of column {name!r}" for name in steps)
         raise ModelError(
             f"ONNX cannot express these preprocessing steps: {named}: train without them, or "
             "export the network alone with --no-preprocessing"
         )
-    return _add_pipeline(g, pipeline)
 
 
 def _unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
@@ -59,7 +55,7 @@ def _unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     found: dict[str, dict[str, None]] = {}
     for column in pipeline.schemas[-1].values():
         for step in column.steps:
-            supported = isinstance(step, _NUMERIC | DateParts | Vector)
+            supported = isinstance(step, _NUMERIC | DateParts | Vector | MakeIds)
             if isinstance(step, OneHot):
                 supported = kinds[column.source] != "tokens"
             elif isinstance(step, SelectSparse):
@@ -70,45 +66,140 @@ def _unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     return {name: list(steps) for name, steps in found.items()}
 
 
-def _add_pipeline(g: OnnxGraph, pipeline: FittedPipeline) -> Tensor:
-    """Add an input per column, and return the features, float32 [batch, pipeline.width]."""
+def add_pipeline(
+    g: OnnxGraph, pipeline: FittedPipeline, vocabulary: Vocabulary, *, from_query: bool
+) -> tuple[Tensor, Entries | None]:
+    """Add an input per column, and the steps of a pipeline that `check_steps` has accepted.
+
+    Args:
+        g: The graph.
+        pipeline: The model's pipeline.
+        vocabulary: The values of its ids.
+        from_query: True if the columns were the result of `data.sql`.
+
+    Returns:
+        The features, float32 [batch, pipeline.width] or "" if there are none, and the ids of a sparse
+        model.
+    """
     final = pipeline.schemas[-1]
-    used = {column.source for column in final.values()}
-    steps = {name: [c.steps for c in final.values() if c.source == name] for name in used}
-    sources = [source for source in pipeline.inputs if source.name in used]
-    g.scope = "preprocessing"
-    values = {one.name: _input(g, one, [s for c in steps[one.name] for s in c]) for one in sources}
-    strings = {values[one.name] for one in sources if one.kind in ("category", "text")}
-    needed = {id(step) for column in final.values() for step in column.steps}
+    steps: dict[str, list[Operation]] = {}
+    for column in final.values():
+        steps.setdefault(column.source, []).extend(column.steps)
+    sources = {source.name: source for source in pipeline.inputs if source.name in steps}
+    g.scope, origin = "preprocessing", ", as the query in data.sql returns it" * from_query
+    values, spellings, entries = {}, dict[Tensor, Spelling](), dict[str, Entries]()
+    for name, source in sources.items():
+        x = values[name] = _input(g, source, steps[name], origin)
+        if source.kind in ("category", "text", "id", "tokens"):
+            spellings[x] = "codes" if source.numeric else "words"
+    needed = {id(step): column.source for column in final.values() for step in column.steps}
     for operation in (one for stage in pipeline.stages for one in stage.operations):
-        if id(operation) in needed and not isinstance(operation, Drop):
-            g.scope, x = f"preprocessing/{operation.output}", values[operation.column]
-            results = _apply(g, operation, x, is_string=x in strings)
+        if id(operation) not in needed or isinstance(operation, Drop):
+            continue
+        g.scope, x = f"preprocessing/{operation.output}", values[operation.column]
+        spelling = spellings.get(x, "numbers")
+        if isinstance(operation, MakeIds):
+            source = sources[needed[id(operation)]]
+            entries[operation.output] = _ids(g, operation, source, x, spelling, vocabulary)
+        else:
+            results = _apply(g, operation, x, spelling)
             values.update(zip(operation.outputs(operation.accepts[0]), results, strict=True))
     g.scope = "preprocessing"
-    kept = {name: column for name, column in final.items() if column.width}
+    kept = {n: c for n, c in final.items() if c.width and n not in pipeline.id_columns}
     dense = [values[name] for name, column in kept.items() if column.kind != "sparse features"]
     if dense and pipeline.dense_scale != 1:
         dense = [g("Mul", g("Concat", *dense, axis=1), np.float64(pipeline.dense_scale))]
     sparse = [values[name] for name, column in kept.items() if column.kind == "sparse features"]
-    return g.cast(g("Concat", *dense, *sparse, axis=1), np.float32)
+    features = g.cast(g("Concat", *dense, *sparse, axis=1), np.float32) if kept else ""
+    if not pipeline.sparse:
+        return features, None
+    for name, ids in pipeline.feature_ids.items():
+        entries[name] = _features_as_ids(g, values[name], ids, field=name in pipeline.fields)
+    ordered = [entries[name] for name in pipeline.id_columns]
+    all_ids, all_values = (g("Concat", *parts, axis=1) for parts in zip(*ordered, strict=True))
+    return features, Entries(all_ids, g.cast(all_values, np.float32))
 
 
-def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation]) -> Tensor:
-    if source.kind in ("category", "text"):
-        return g.input(source.name, object, (), 'a category; "" if missing')
-    if source.kind in ("number", "date"):
-        what = "a number" if source.kind == "number" else "seconds since 1970 in UTC"
-        return g.reshape(g.input(source.name, np.float64, (), f"{what}; NaN if missing"), 1)
-    if source.kind == "list":
-        length = max(len(step.centers) for step in steps if isinstance(step, Vector))
-        return g.input(source.name, np.float64, (length,), "a list of numbers; NaN if missing")
+def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation], origin: str) -> Tensor:
+    """Declare the input of a column, with a description of how its values must be given."""
+
+    def declare(dtype: npt.DTypeLike, shape: Sequence[int | str], what: str, rest: str) -> Tensor:
+        x = g.input(source.name, dtype, shape, f"{what}{origin}; {rest}")
+        return x if shape else g.unsqueeze(x)
+
+    length = (f"{source.name}:length",)
+    match source.kind:
+        case "category" | "text" | "id":
+            what = "a code that spells a number" if source.numeric else "a category"
+            return declare(object, (), f"{what}, without surrounding spaces", '"" if missing')
+        case "tokens":
+            return declare(
+                object, length, "a list of ids without surrounding spaces", 'pad with ""'
+            )
+        case "number":
+            unit = f" in {source.unit}" if source.unit else ""
+            plain = " without its symbols (12 for 12%)" if source.decimal else ""
+            return declare(np.float64, (), f"a number{unit}{plain}", "NaN if missing")
+        case "date":
+            since = "1970 in UTC (a time without an offset counts as UTC)"
+            since = since if source.format else "midnight"
+            return declare(np.float64, (), f"seconds since {since}", "NaN if missing")
+        case "list":
+            size = max(len(step.centers) for step in steps if isinstance(step, Vector))
+            return declare(np.float64, (size,), "a list of numbers", "NaN if missing")
     selections = [step for step in steps if isinstance(step, SelectSparse)]
+    if not selections:
+        return declare(np.float64, length, "the values of a sparse row", "pad with NaN")
     last = max((i for step in selections for i in (*step.indices, *step.unpacked)), default=0)
-    return g.input(source.name, np.float64, (last + 1,), "a sparse row's value at each index")
+    return declare(np.float64, (last + 1,), "a sparse row's value at each index", "0 if absent")
 
 
-def _apply(g: OnnxGraph, operation: Operation, x: Tensor, *, is_string: bool) -> list[Tensor]:
+def _ids(
+    g: OnnxGraph,
+    step: MakeIds,
+    source: Input,
+    x: Tensor,
+    spelling: Spelling,
+    vocabulary: Vocabulary,
+) -> Entries:
+    """Add the nodes of the step `ids`, and the input of the indices if ``x`` holds sparse rows."""
+    if source.kind == "sparse" and step.column == source.name:
+        shape, what = (f"{source.name}:length",), "the index of each value, ascending"
+        indices = g.input(f"{source.name}:indices", np.int64, shape, what)
+        ids, values = g("Add", indices, np.int64(step.offset)), x
+    else:
+        missing = int((ints(MISSING_ID) + step.offset)[0])
+        ids = encode(g, x, spelling, vocabulary.columns[step.output], vocabulary.unknown, missing)
+        values = _ones_like(g, ids)
+        if source.kind == "tokens":
+            values = g("Where", g("Equal", ids, np.int64(missing)), _NAN, values)
+    if step.scale == "log":
+        scaled = g("Mul", g("Sign", values), g("Log", g("Add", g("Abs", values), np.float64(1))))
+        values = _unless_missing(g, values, scaled, _NAN)
+    elif step.scale == "l2":
+        squares = _unless_missing(g, values, g("Mul", values, values), _ZERO)
+        norm = g("Sqrt", g("ReduceSum", squares, ints(1)))
+        values = g("Div", values, g("Where", g("Greater", norm, _ZERO), norm, np.float64(1)))
+    return Entries(ids, values)
+
+
+def _features_as_ids(
+    g: OnnxGraph, x: Tensor, ids: npt.NDArray[np.int64], *, field: bool
+) -> Entries:
+    """Replace the nonzero features of ``x`` by their ``ids``; see `FittedPipeline.feature_ids`."""
+    if not field:
+        every = g("Expand", ids[:-1], g("Shape", x))
+        return Entries(every, g("Where", g("Equal", x, _ZERO), _NAN, x))
+    padded = g("Pad", g.cast(x, np.float32), ints(0, 0, 0, 1), np.float32(0.5))
+    chosen = g("Gather", ids, g("ArgMax", padded, axis=1))
+    return Entries(chosen, _ones_like(g, chosen))
+
+
+def _ones_like(g: OnnxGraph, x: Tensor) -> Tensor:
+    return g("Expand", np.float64(1), g("Shape", x))
+
+
+def _apply(g: OnnxGraph, operation: Operation, x: Tensor, spelling: Spelling) -> list[Tensor]:
     match operation:
         case numbers.Impute():
             missing = g("IsNaN", x)
@@ -133,7 +224,7 @@ def _apply(g: OnnxGraph, operation: Operation, x: Tensor, *, is_string: bool) ->
             above = g("GreaterOrEqual", x, np.array([-np.inf, *edges]))
             return [g.cast(g("And", above, g("Less", x, np.array([*edges, np.inf]))), np.float64)]
         case OneHot():
-            return [_one_hot(g, operation, x, is_string=is_string)]
+            return [_one_hot(g, operation, x, spelling)]
         case Vector():
             scaled = _scale(g, x, operation.centers, operation.factors)
             return [_unless_missing(g, x, _clip(g, scaled, -MAX_SCORE, MAX_SCORE), _ZERO)]
@@ -168,37 +259,13 @@ def _ramps(g: OnnxGraph, x: Tensor, edges: Sequence[float]) -> Tensor:
     return _clip(g, g("Div", g("Sub", x, np.array(edges[:-1])), np.diff(edges)), 0, 1)
 
 
-def _one_hot(g: OnnxGraph, step: OneHot, x: Tensor, *, is_string: bool) -> Tensor:
+def _one_hot(g: OnnxGraph, step: OneHot, x: Tensor, spelling: Spelling) -> Tensor:
     size = len(step.categories)
     other = size if step.other else -1
     missing = size + step.other if step.missing else -1
-    if is_string:
-        codes = {alias: i for i, name in enumerate(step.categories) for alias in _spellings(name)}
-        codes |= {name: index for index, name in enumerate(step.categories)} | {"": missing}
-        attributes = {"keys_strings": list(codes), "values_int64s": list(codes.values())}
-        index = g("LabelEncoder", x, domain="ai.onnx.ml", default_int64=other, **attributes)
-        index = g.reshape(index, 1)
-    else:
-        values = np.full(size + 1, np.nan)  # the last one matches nothing, and avoids an empty axis
-        for position, name in enumerate(step.categories):
-            with contextlib.suppress(ValueError):
-                values[position] = float(name)
-        matches = g.cast(g("Equal", x, values), np.float32)
-        known = g.cast(g("ReduceMax", matches, axes=[1]), np.bool_)
-        index = g("Where", known, g("ArgMax", matches, axis=1), np.int64(other))
-        index = g("Where", g("IsNaN", x), np.int64(missing), index)
+    codes = {name: index for index, name in enumerate(step.categories)}
+    index = encode(g, x, spelling, codes, other, missing)
     return g.cast(g("Equal", index, np.arange(step.width, dtype=np.int64)), np.float64)
-
-
-def _spellings(category: str) -> list[str]:
-    """Return the other common spellings of a category, such as "True" for "true" or "3.0" for "3".
-
-    The preprocessing pipeline treats them as the same category, so the ONNX model must do so too.
-    """
-    if category in ("true", "false"):
-        return [category.title(), category.upper()]
-    is_integer = category.removeprefix("-").isdecimal() and category.isascii()
-    return [f"{category}.0"] if is_integer and str(int(category)) == category else []
 
 
 def _date_parts(g: OnnxGraph, step: DateParts, x: Tensor) -> list[Tensor]:
@@ -220,7 +287,7 @@ def _date_parts(g: OnnxGraph, step: DateParts, x: Tensor) -> list[Tensor]:
     def days_before(year: Tensor) -> Tensor:
         return total((year, 365), (div(year, 4), 1), (div(year, 100), -1), (div(year, 400), 1))
 
-    seconds = g("Where", g("Less", x, _ZERO), g("Ceil", x), g("Floor", x))
+    seconds = g("Floor", x)
     days = div(seconds, DAY)
     since_0 = total((days, 1), plus=719_468)
     of_era = mod(since_0, 146_097)
@@ -245,9 +312,22 @@ def _date_parts(g: OnnxGraph, step: DateParts, x: Tensor) -> list[Tensor]:
     return [parts[part]() for part in dict.fromkeys(step.parts)]
 
 
-def _add_array_input(g: OnnxGraph, schema: Schema) -> Tensor:
-    x, transform = g.input("input", np.float32, schema.shape, "raw values"), schema.transform
-    g.scope = "preprocessing"
+def add_array_inputs(
+    g: OnnxGraph, schema: Schema, named: Mapping[str, Sequence[int]] | None
+) -> Tensor:
+    """Add the inputs of a model that has no pipeline, and return float32 [batch, *schema.shape].
+
+    ``named`` is `model.inputs`. Each of them becomes an input, so that they cannot be mixed up.
+    """
+    g.scope, transform = "preprocessing", schema.transform
+    if named is None:
+        x = g.input("input", np.float32, schema.shape, "raw values")
+    else:
+        parts = [
+            g.reshape(g.input(name, np.float32, shape, "raw values"), math.prod(shape))
+            for name, shape in named.items()
+        ]
+        x = g.reshape(g("Concat", *parts, axis=1), *schema.shape)
     if transform.mean is None or transform.factor is None:
         return x if transform.scale == 1 else g("Mul", x, np.float32(transform.scale))
     # Subtracting the mean in two parts is as exact as float64, which GPUs and phones lack.

@@ -71,7 +71,11 @@ def test_keras_2_models_match_also_in_onnx(name: str, tmp_path: Path) -> None:
         assert corpus.error(trained, outputs[name]) < 1e-5
     paramserver.export_onnx(trained, tmp_path / "model.onnx")
     x = corpus.example_for(trained).reshape(-1, *trained.schema.shape)
-    exported = onnxruntime.InferenceSession(tmp_path / "model.onnx").run(None, {"input": x})[0]
+    feed, start = {}, 0
+    for key, shape in (trained.model.config.inputs or {"input": x.shape[1:]}).items():
+        stop = start + int(np.prod(shape))
+        feed[key], start = x.reshape(len(x), -1)[:, start:stop].reshape(-1, *shape), stop
+    exported = onnxruntime.InferenceSession(tmp_path / "model.onnx").run(None, feed)[0]
     np.testing.assert_allclose(exported, trained.predict(x), atol=1e-4)
 
 

@@ -12,6 +12,7 @@ import pytest
 import paramserver
 from nodes.builtin.data import Schema, load_dataset
 from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
+from nodes.builtin.inference.inputs import open_inputs
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model
@@ -19,6 +20,8 @@ from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.loading import bundled_recipes, load_recipe
 from nodes.cli.convert import export
 from nodes.errors import ModelError
+from paramserver.checkpoint import add_rows
+from paramserver.config.spec.rows import coalesce
 from paramserver.errors import UserError
 from tests.harness.tables import build_model, csv_text
 from tests.unit.nodes.builtin.models import test_graph
@@ -220,3 +223,153 @@ def test_bundled_recipe(name: str, tmp_path: Path, rng: np.random.Generator) -> 
         assert expected.sum() == pytest.approx(3 * schema.positions), "one softmax per position"
         with pytest.raises(ModelError, match="use `paramserver generate`"):
             trained.predict_classes(x)
+
+
+def test_numeric_codes_in_any_spelling(tmp_path: Path, rng: np.random.Generator) -> None:
+    table = {
+        "zip": rng.choice(["02134", "10866", "00501", ""], 80),
+        "size": rng.choice(["0.5", "2", "2.25"], 80),
+        "y": rng.normal(size=80).round(3),
+    }
+    steps = [{"type": "cast", "columns": ["zip", "size"], "to": "category"}]
+    trained = build_model(tmp_path, csv_text(table), pipeline=steps, task="regression")
+    new = {
+        "zip": ["02134", "2134", "2134.0", "000501", "", "NA", "77", "2134.5"],
+        "size": ["0.50", ".5", "2.0", "02", "2.25", "n/a", "3", "2e0"],
+    }
+    feed = {name: np.array(values, object) for name, values in new.items()}
+    np.testing.assert_allclose(run(trained, feed)[0], trained.predict(new), atol=1e-5)
+
+
+def test_inputs_say_how_to_give_values(tmp_path: Path) -> None:
+    table = {"mass": [f"{n} kg" for n in range(40)], "temp": range(40), "y": "pq" * 20}
+    query = "SELECT mass, temp * 1.8 + 32 AS temp, y FROM data"
+    trained = build_model(tmp_path, csv_text(table), sql=query)
+    mass, temp, *_ = paramserver.export_onnx(trained, tmp_path / "model.onnx")
+    assert "in kg" in mass.description
+    assert "data.sql" in temp.description
+
+
+def test_named_inputs_stay_apart(tmp_path: Path, rng: np.random.Generator) -> None:
+    layers = [{"type": "concatenate", "inputs": ["item", "user"]}, {}]
+    config = {"inputs": {"user": [2], "item": [1]}, "layers": layers, "loss": "mean_squared_error"}
+    model = Model(ModelConfig.model_validate(config), (3,), 1)
+    trained = save(tmp_path, model, Schema("regression", (3,), 1))
+    x = rng.standard_normal((4, 3), np.float32)
+    (y,) = run(trained, {"item": x[:, 2:], "user": x[:, :2]})
+    np.testing.assert_allclose(y, trained.predict(x), atol=1e-5)
+
+
+def sparse_model(path: Path, layers: list[dict[str, Any]], **data: Any) -> TrainedModel:
+    """Save and load a model that has a random row for each id of the file ``path``."""
+    keys = {"path": str(path), "sparse": True, "label": "y", **data}
+    if path.suffix == ".libsvm":
+        del keys["label"]
+    recipe = load_recipe({"data": keys, "model": {"layers": layers}}, environ={}).config
+    dataset, file = load_dataset(recipe.data), path.with_name("model.safetensors")
+    model, count = Model.for_dataset(recipe.model, dataset), dataset.examples
+    batch = dataset.batch(np.arange(count), *dataset.buffers(count))
+    assert batch is not None
+    rng, ids = np.random.default_rng(4), batch.ids
+    write_model(file, model.initial_weights(1) + 0.01, model, dataset.schema, "{}")
+    rows = {
+        name: coalesce(ids, rng.normal(0, 0.3, (len(ids), spec.dim)).astype(np.float32))
+        for name, spec in model.sparse_tables.items()
+    }
+    add_rows(file, rows)
+    path.with_name("result.json").write_text(json.dumps({"settings": recipe.dump()}))
+    return paramserver.load(file)
+
+
+def padded(lists: list[list[Any]], padding: Any, dtype: Any) -> np.ndarray:
+    return np.array([[*one, *[padding] * (4 - len(one))] for one in lists], dtype)
+
+
+SPARSE_MODELS = {
+    "linear": [{"type": "sparse_linear"}],
+    "factorization machine": [{"type": "factorization_machine", "rank": 3}],
+    "bag": [
+        {"name": "bag", "type": "embedding_bag", "units": 3, "pooling": "mean"},
+        {"type": "concatenate", "inputs": ["bag", "input"]},
+        {},
+    ],
+    "shared embeddings": [
+        {"name": "fields", "type": "sparse_embedding", "units": 2, "length": 7},
+        {"type": "factorization_machine", "inputs": ["fields"]},
+    ],
+}
+
+
+@pytest.mark.parametrize("name", SPARSE_MODELS)
+def test_sparse_model(name: str, tmp_path: Path, rng: np.random.Generator) -> None:
+    long = 2**62 + 1
+    rows = [
+        {
+            "tags": ["a", "b", "7", "a"][: index % 5],
+            "city": ["Oslo", "Köln", "東京", "007", "7", "True", None][index % 7],
+            "user_id": [3, -5, long, None][index % 4],
+            "age": index % 11,
+            "price": rng.normal(),
+            "y": index % 2,
+        }
+        for index in range(90)
+    ]
+    path = tmp_path / "rows.jsonl"
+    path.write_text("\n".join(map(json.dumps, rows)))
+    steps = [
+        {"type": "ids", "columns": "user_id"},
+        {"type": "bucketize", "columns": "age", "boundaries": [3, 6]},
+    ]
+    trained = sparse_model(path, SPARSE_MODELS[name], pipeline=steps)
+    tags = [[], ["a"], ["new", "b"], ["7", "a", "a", "b"], ["new"], ["b"], []]
+    new: dict[str, list[Any]] = {
+        "city": ["Köln", "東京", "007", "7.0", "TRUE", "", "Pune"],
+        "user_id": ["3", "003", "-5", str(long), str(long + 1), "", "4"],
+        "age": [0.0, 3.0, 9.0, np.nan, 1.0, 5.0, 6.0],
+        "price": [0.5, np.nan, 2.0, -1.0, 0.0, 1.0, 0.1],
+    }
+    feed = {
+        key: np.array(one, object if key in ("city", "user_id") else None)
+        for key, one in new.items()
+    }
+    (y, _) = run(trained, feed | {"tags": padded(tags, "", object)})
+    np.testing.assert_allclose(y, trained.predict(new | {"tags": tags}), atol=1e-5)
+
+
+def test_sparse_rows(tmp_path: Path) -> None:
+    path, far = tmp_path / "rows.libsvm", 2**50
+    path.write_text("".join(f"{i % 2} {i % 5}:{i} 9:-2 {far}:0.5\n" for i in range(60)))
+    trained = sparse_model(path, SPARSE_MODELS["factorization machine"])
+    path.write_text(f"0 1:30 9:-1 {far}:2\n0 77:1\n0 2:0.5 8:1\n")
+    indices = padded([[1, 9, far], [77], [2, 8]], 0, np.int64)
+    values = padded([[30, -1, 2], [1], [0.5, 1]], np.nan, np.float64)
+    (y, _) = run(trained, {"features": values, "features:indices": indices})
+    np.testing.assert_allclose(y, trained.predict(path), atol=1e-5)
+
+
+def test_sparse_model_that_cannot_be_exported_exactly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, moved, out = tmp_path / "rows.csv", tmp_path / "moved.csv", tmp_path / "out.onnx"
+    moved.write_text(csv_text({"city": "abcd" * 10, "y": "pq" * 20}))
+    path.write_text(moved.read_text())
+    trained = sparse_model(path, SPARSE_MODELS["linear"])
+    path.write_text(moved.read_text().replace("d,", "e,"))
+    with pytest.raises(ModelError, match="hashes of 1 id.*--data"):
+        export(tmp_path, out)
+    path.unlink()
+    with pytest.raises(ModelError, match="hashes of 4 ids.*--data"):
+        export(tmp_path, out)
+    assert not out.exists()
+    export(tmp_path, out, data=[str(moved)])
+
+    with open_inputs(moved, trained.schema, trained.input_options()) as inputs:
+        ((_, _, batch),) = inputs.batches
+    assert batch is not None
+    feed = {"ids": batch.ids[batch.indices][:, None], "values": batch.values[:, None]}
+    (y, _) = run(trained, feed, preprocessing=False)
+    np.testing.assert_allclose(y, trained.predict(moved), atol=1e-5)
+
+    monkeypatch.setattr("nodes.builtin.interop.onnx.export.MAX_SPARSE_ROWS", 3)
+    with pytest.raises(ModelError, match="4 rows, and ONNX export is limited to 3"):
+        export(tmp_path, out)

@@ -211,7 +211,7 @@ def test_saved_model_maps_its_rows(
     shown = " ".join(capsys.readouterr().out.split())
     assert "fm factorization_machine ids 2 11 rows of 1 + 1" in shown
     assert shown.endswith("93 trainable parameters, and 22 rows with 55 weights")
-    with pytest.raises(ModelError, match="ONNX .* layer fields"):
+    with pytest.raises(ModelError, match="no pipeline for its ids"):
         paramserver.export_onnx(file, tmp_path / "model.onnx")
     trained = paramserver.load(file)
     file.unlink()
