@@ -38,6 +38,7 @@ nav:
       - how-to/devices.md
       - how-to/serving.md
       - how-to/onnx.md
+      - how-to/scikit-learn.md
       - how-to/keras.md
       - how-to/from-deeplearning4j.md
   - Several machines:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from nodes.run.advice import check_rounds
     from nodes.run.auto_resume import AUTO, finished_result, resume_source
     from nodes.run.joined import existing_cluster
-    from nodes.run.launched import LaunchedPeers, new_cluster
+    from nodes.run.launched import LaunchedPeers, driver_config, new_cluster
     from nodes.run.locations import (
         ARRAYS_FILE,
         FRAME_FILES,
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         resume_options,
     )
     from nodes.run.peers import (
+        Peers,
         check_reserved_gpus,
         peer_config,
         plan_peers,

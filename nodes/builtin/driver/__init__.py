@@ -10,6 +10,7 @@ and is done in `nodes.run`. Start reading at `session`, and then read `task`.
     sanity_checks  warns of suspicious data, and suggests a learning rate after divergence
     best_weights   restores the weights of the best validation
     library        `paramserver.train`, `paramserver.Runner` and `paramserver.evaluate`
+    in_process     trains on one peer in the calling process, for scikit-learn
     arguments      turns the arguments of those functions into a recipe
     notebook       shows their messages and results, also in Jupyter
     detached/      runs whose driver is hosted by the cluster

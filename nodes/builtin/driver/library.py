@@ -154,6 +154,7 @@ class Runner:
     """
 
     _caller = "paramserver.Runner"
+    _session = TrainingSession
 
     def __init__(
         self,
@@ -207,7 +208,7 @@ class Runner:
         with reporting(progress=self._progress), contextlib.ExitStack() as stack:
             stack.enter_context(record_outcome(result))
             target, _ = stack.enter_context(open_run(result, self._output))
-            session = stack.enter_context(TrainingSession(result, output=target, join=self._join))
+            session = stack.enter_context(self._session(result, output=target, join=self._join))
             with self._given.open(session.directory, session.track_file) as (recipe, schema):
                 self._given.data = None  # the files replace it
                 check_no_counts(self._given.flags, recipe, self._join)

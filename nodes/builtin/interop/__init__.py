@@ -4,6 +4,7 @@ Training a PyTorch or JAX script is a different feature, which is in `nodes.fram
 at `library`.
 
     library  `paramserver.import_keras` and `paramserver.export_onnx`
+    sklearn  the estimators for scikit-learn
     keras/   imports a Keras model
     onnx/    exports a trained model to ONNX
     spark/   the estimators and the model for ``pyspark.ml``

@@ -41,6 +41,7 @@ class RecipeBackend:
         config: Which device to use, and its limits.
         shared_cache: This machine's ``cluster.shared_cache`` setting, or None to use the run's setting.
         on_progress: Called with a message about each slow stage of opening the device.
+        dataset: The run's data, if the driver is in this process and has opened it.
         device: The device's display name.
         kind: Identifies devices that compute bit-identical results.
     """
@@ -48,6 +49,7 @@ class RecipeBackend:
     config: DeviceConfig
     shared_cache: str | None = None
     on_progress: ReportActivity = log.info
+    dataset: Dataset | None = None
     device: str = field(default="unknown device", init=False)
     kind: str = field(default="", init=False)
     _engine: Engine = field(init=False, repr=False)
@@ -83,7 +85,7 @@ class RecipeBackend:
             return content if content is not None else bytes(blobs.fetch(digest))
 
         report("loading data")
-        dataset = Dataset.open(fingerprint, fetch)
+        dataset = Dataset.open(fingerprint, fetch) if self.dataset is None else self.dataset
         report("building the model")
         pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         model = pretraining.model

@@ -24,6 +24,7 @@ import shutil
 import time
 import weakref
 from collections.abc import Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -51,6 +52,17 @@ NESTED_SIZE_FILE = "nested-size"
 
 Those subdirectories may have too many files to scan.
 """
+_private: ContextVar[Path | None] = ContextVar("private", default=None)
+
+
+@contextlib.contextmanager
+def private_cache(directory: Path) -> Iterator[None]:
+    """Use ``directory`` instead of this machine's cache, within this context of the calling thread."""
+    token = _private.set(directory)
+    try:
+        yield
+    finally:
+        _private.reset(token)
 
 
 class EntryLock:
@@ -106,7 +118,8 @@ class Cache:
             ConfigurationError: The size is invalid.
             NoWritableDirectory: No directory is set, and the default ones are not writable.
         """
-        directory, size = os.environ.get(DIRECTORY_VARIABLE), os.environ.get(SIZE_VARIABLE)
+        directory = _private.get() or os.environ.get(DIRECTORY_VARIABLE)
+        size = os.environ.get(SIZE_VARIABLE)
         try:
             limit = int(TypeAdapter(ByteSize).validate_python(size)) if size else DEFAULT_SIZE
         except ValidationError:

@@ -1,0 +1,93 @@
+"""The estimators under scikit-learn's own checks and meta-estimators, and what a fit leaves."""
+
+import pickle
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import polars as pl
+import pytest
+from sklearn.base import clone
+from sklearn.calibration import CalibratedClassifierCV
+from sklearn.utils.estimator_checks import parametrize_with_checks
+
+from paramserver.sklearn import Classifier, Regressor
+
+
+@parametrize_with_checks([Classifier(epochs=10), Regressor(epochs=10)])
+def test_checks_of_scikit_learn(
+    estimator: Any, check: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SCIPY_ARRAY_API", "1")  # or one check skips itself
+    check(estimator)
+
+
+def table(rows: int = 240) -> tuple[dict[str, np.ndarray], np.ndarray]:
+    """Return a number and a category, and a target that depends on both."""
+    rng = np.random.default_rng(0)
+    columns = {"x": rng.normal(size=rows), "city": rng.choice(["Oslo", "Lima", "Pune"], rows)}
+    return columns, columns["x"] + 3.0 * (columns["city"] == "Oslo")
+
+
+@pytest.mark.parametrize("frame", [pd.DataFrame, pl.DataFrame])
+def test_data_frames_with_categories(frame: Any) -> None:
+    columns, y = table()
+    x, labels = frame(columns), np.where(y > 1, "high", "low")
+    assert Regressor(epochs=10, random_state=0).fit(x, y).score(x, y) > 0.9
+    calibrated = CalibratedClassifierCV(Classifier(epochs=10, random_state=0), cv=2).fit(x, labels)
+    assert calibrated.score(x, labels) > 0.9
+
+
+SEARCH = """
+import numpy as np
+from sklearn.model_selection import GridSearchCV
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+from paramserver.sklearn import Regressor
+
+x = np.random.default_rng(0).normal(size=(200, 2))
+pipeline = make_pipeline(StandardScaler(), Regressor(learning_rate=0.01, random_state=0))
+grid = {"regressor__hidden_layer_sizes": [(), (32,)], "regressor__epochs": np.array([15])}
+search = GridSearchCV(pipeline, grid, cv=2, n_jobs=2, error_score="raise").fit(x, np.abs(x[:, 0]))
+print(search.best_params_["regressor__hidden_layer_sizes"], search.best_score_ > 0.8)
+"""
+
+
+def test_parallel_search_over_a_pipeline() -> None:
+    """The search runs in a child, because joblib's helpers live as long as their parent."""
+    done = subprocess.run(
+        [sys.executable, "-c", SEARCH], capture_output=True, text=True, timeout=100, check=False
+    )
+    assert (done.stdout, done.stderr) == ("(32,) True\n", "")
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_a_fit_leaves_nothing_behind(
+    sparse: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    for name in ("HOME", "XDG_CACHE_HOME", "XDG_RUNTIME_DIR", "PARAMSERVER_CACHE_DIR"):
+        monkeypatch.setenv(name, str(tmp_path))
+    columns, y = table()
+    x = pd.DataFrame(columns)
+    fitted = Regressor(epochs=2, settings={"data.sparse": sparse}, random_state=1).fit(x, y)
+    with pytest.raises(ValueError, match="epochs"):
+        Regressor(epochs=-1).fit(x, y)
+    assert (list(tmp_path.iterdir()), *capfd.readouterr()) == ([], "", "")
+    assert bool(fitted.model_.rows) == sparse
+    for copy in (pickle.loads(pickle.dumps(fitted)), clone(fitted).fit(x, y)):
+        np.testing.assert_array_equal(copy.predict(x), fitted.predict(x))
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [({"cluster.peers": 2}, "one local peer"), ({"train.epochs": 2}, "train.epochs")],
+)
+def test_settings_are_never_ignored(settings: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        Regressor(epochs=1, settings=settings).fit(np.eye(4), np.arange(4))
