@@ -12,9 +12,10 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
+import numpy.typing as npt
 import typer
 
 from nodes.builtin import (
@@ -32,7 +33,7 @@ from nodes.builtin import (
 )
 from nodes.builtin import generate as generate_text
 from nodes.run import parse_path
-from paramserver.base import Floats, echo, escape_controls, open_atomic, pluralize, run_loop
+from paramserver.base import echo, escape_controls, open_atomic, pluralize, run_loop
 from paramserver.checkpoint import ObjectUrl
 from paramserver.cli import Json, Signals
 from paramserver.config import is_loopback, split_address
@@ -144,9 +145,9 @@ def predict(
         else:
             with open_atomic(output) as file:
                 shape = (inputs.rows, trained.schema.outputs)
-                layout = {"descr": "<f4", "fortran_order": False, "shape": shape}
+                layout = {"descr": trained.dtype.str, "fortran_order": False, "shape": shape}
                 np.lib.format.write_array_header_1_0(file, layout)
-                file.writelines(batch.astype("<f4").tobytes() for batch in batches)
+                file.writelines(batch.tobytes() for batch in batches)
 
 
 def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
@@ -188,10 +189,12 @@ def _is_model(path: Path) -> bool:
     return path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file()
 
 
-def _lines(trained: TrainedModel, batches: Iterable[Floats], files: Sequence[str]) -> Iterator[str]:
+def _lines(
+    trained: TrainedModel, batches: Iterable[npt.NDArray[Any]], files: Sequence[str]
+) -> Iterator[str]:
     """Yield predictions as chunks of CSV, with a leading ``file`` column if ``files`` is not empty.
 
-    Nine significant digits round-trip any float32.
+    The numbers are exact: nine significant digits round-trip any float32.
     """
     buffer = io.StringIO()
     writer = csv.writer(buffer, lineterminator="\n")
@@ -203,10 +206,10 @@ def _lines(trained: TrainedModel, batches: Iterable[Floats], files: Sequence[str
     else:
         head = [f"y_{target}" for target in range(trained.schema.outputs)]
     writer.writerow(["file", *head] if files else head)
-    paths = iter(files)
+    paths, digits = iter(files), ".9g" if trained.dtype == np.float32 else ""
     for batch in batches:
         for row in batch:
-            numbers = [f"{value:.9g}" for value in row.tolist()]
+            numbers = [f"{value:{digits}}" for value in row.tolist()]
             file = [next(paths)] if files else []
             writer.writerow([*file, *([names[int(row.argmax())]] if names else []), *numbers])
         yield buffer.getvalue()

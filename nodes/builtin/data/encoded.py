@@ -236,7 +236,12 @@ def take(array: npt.NDArray[Any], rows: Rows) -> npt.NDArray[Any]:
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8]
 
-Labels = npt.NDArray[np.int32] | npt.NDArray[np.float32]
+Labels = npt.NDArray[Any]
+"""int32 class indices, or targets [rows, outputs].
+
+Targets are float64 in their original units, and become float32 only once they are standardized. A time
+such as 1,700,000,080 seconds would otherwise be rounded to a multiple of 128.
+"""
 
 
 class RawFeatures(Protocol):

@@ -12,7 +12,7 @@ from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.sources import read_for_model
 from nodes.builtin.models.forward import MAX_BATCH_ROWS
-from paramserver.base import Doubles, Floats
+from paramserver.base import Floats
 
 MAX_BATCH_VALUES = 1 << 22
 """Sparse rows are made dense in batches of at most this many values, or one row."""
@@ -28,7 +28,7 @@ class InputBatch(NamedTuple):
     """
 
     x: Floats
-    y: Labels | Doubles | None
+    y: Labels | None
     ids: IdBatch | None = None
 
 

@@ -40,6 +40,9 @@ from paramserver.errors import BadCheckpoint, NotReady, UserError
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
 """The inputs that `TrainedModel.predict` accepts."""
 
+Predictions = Floats | Doubles
+"""Probabilities or regression values: float64 if the targets were standardized, otherwise float32."""
+
 READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
 """The keys of a stored recipe that apply to later files. `sql` must never be among them."""
 
@@ -221,9 +224,15 @@ class TrainedModel:
             keys = [False, True]
         elif self.schema.text_labels or not all(isinstance(key, int) for key in keys):
             keys = self.class_names
-        return np.array(keys)
+        labels = np.array(keys)  # NumPy falls back to floats if no integer type holds them all
+        return np.array(keys, object) if labels.dtype.kind == "f" else labels
 
-    def predict(self, x: Inputs, *, sql: str | None = None) -> Floats:
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The type of the result of `predict`."""
+        return np.dtype(np.float32 if self.schema.target is None else np.float64)
+
+    def predict(self, x: Inputs, *, sql: str | None = None) -> Predictions:
         """Predict class probabilities or regression values.
 
         The computation runs in float64, so that a row's result does not depend on the rest of the
@@ -243,7 +252,8 @@ class TrainedModel:
 
         Returns:
             float32 probabilities [rows, classes], or regression values [rows, targets] in the
-            original units. For a language model, [rows, positions * classes].
+            original units, which are float64 unless `data.standardize_target` was false. For a
+            language model, [rows, positions * classes].
 
         Raises:
             DataError: `x` has the wrong shape, lacks a column, or has a non-finite value.
@@ -255,10 +265,10 @@ class TrainedModel:
             model.predict({"age": 31, "city": "Oslo"})  # one row of tabular data
             ```
         """
-        batches = [np.empty((0, self.schema.outputs * self.schema.positions), np.float32)]
+        batches = [np.empty((0, self.schema.outputs * self.schema.positions), self.dtype)]
         return np.concatenate([*batches, *self.predict_batches(x, sql=sql)])
 
-    def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Floats]:
+    def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Predictions]:
         """Predict like `predict`, but yield the results in batches, for data larger than memory."""
         return map(self.postprocess, self.iter_outputs(x, sql=sql))
 
@@ -319,7 +329,7 @@ class TrainedModel:
 
     def run_batches(
         self, inputs: InputBatches, forward: Forward | None = None
-    ) -> Iterator[tuple[Doubles, Labels | Doubles | None]]:
+    ) -> Iterator[tuple[Doubles, Labels | None]]:
         """Run the model on each batch of preprocessed ``inputs``; yield its outputs and the labels."""
         start = 0
         for features, labels, ids in inputs.batches:
@@ -395,20 +405,21 @@ class TrainedModel:
                 raise ModelError(str(error)) from None
             outputs = self.model.predictions(outputs)
             if self.schema.target is not None:
-                outputs = self.schema.target.inverse(outputs)
+                # Rounding removes the last bits, which can depend on the size of the batch.
+                outputs = self.schema.target.inverse(outputs.astype(np.float32))
         fits = fits_float32(outputs)
         if not fits.all():
             row = int(np.argwhere(~fits)[0][0])
             raise ModelError(f"row {first_row + row}: the model's output is not a finite float32")
         return outputs
 
-    def postprocess(self, outputs: Doubles) -> Floats:
-        """Convert the result of `compute_outputs` to float32, applying softmax in a classification."""
+    def postprocess(self, outputs: Doubles) -> Predictions:
+        """Convert the result of `compute_outputs` to that of `predict`, such as probabilities."""
         if self.schema.task == "classification":
             logits = outputs.reshape(-1, self.schema.outputs)  # one row per position of a sequence
             scores = np.exp(logits - logits.max(axis=1, keepdims=True))
             outputs = (scores / scores.sum(axis=1, keepdims=True)).reshape(outputs.shape)
-        return outputs.astype(np.float32)
+        return outputs.astype(self.dtype)
 
     @cached_property
     def _forward(self) -> HostForward:

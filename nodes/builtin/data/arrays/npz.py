@@ -227,7 +227,7 @@ def attach_labels(x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None) -
             f"{y.location} has shape {list(y.values.shape)}, but the features have {len(x)} rows"
         )
     if encoder is None:
-        return Examples(x, flatten_rows(*y).astype(np.float32))
+        return Examples(x, flatten_rows(*y).astype(np.float64))
     keys, inverse = class_keys(*y)
     indices = [encoder.find(key) for key in keys]
     if None in indices:

@@ -29,7 +29,7 @@ class Block:
 
     Attributes:
         x: The features.
-        y: Class indices [rows] or [rows, positions], or unscaled float32 targets [rows, targets].
+        y: Class indices [rows] or [rows, positions], or unscaled float64 targets [rows, targets].
         ids: In a block that was read from its file, the id of each column of ``x.sparse``.
     """
 

@@ -30,7 +30,7 @@ from nodes.builtin.data.blocks.statistics import Moments
 from nodes.builtin.data.blocks.store import BLOCK_SUFFIX, MANIFEST_FILE, BlockStore, checksum
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
-from nodes.builtin.data.encoded import Encoded, Rows, Sparse
+from nodes.builtin.data.encoded import Encoded, Rows, Sparse, fits_float32
 from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
@@ -136,7 +136,7 @@ class BlockWriter:
         if self._classes:
             rows = Block(_stored(x), y.astype(np.int32, copy=False))
         else:
-            targets = y.astype(np.float32, copy=False).reshape(len(y), self._schema.outputs)
+            targets = y.astype(np.float64, copy=False).reshape(len(y), self._schema.outputs)
             rows = Block(_stored(x), targets)
         self._check_layout(rows)
         if not isinstance(split, str) and len(split) != len(rows):
@@ -294,7 +294,7 @@ class BlockWriter:
         ends = [float(dense.min()), float(dense.max())] if dense.size else []
         if sparse is not None:
             ends += [float(sparse.values.min(initial=0)), float(sparse.values.max(initial=0))]
-        if not np.isfinite(ends).all() or not np.isfinite(block.y).all():
+        if not np.isfinite(ends).all() or not fits_float32(block.y).all():
             raise DataError(
                 f"{self._name}: a value is not a finite float32 after preprocessing: remove or "
                 "clip extreme values"

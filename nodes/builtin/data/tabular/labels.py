@@ -142,7 +142,7 @@ def count_targets(data: ParsedRows, label: str) -> int:
 
 
 def targets(name: str, column: pa.Array, outputs: int) -> Labels:
-    """Return float32 targets [rows, outputs] for a column of numbers or lists without missing rows.
+    """Return float64 targets [rows, outputs] for a column of numbers or lists without missing rows.
 
     Raises:
         CellError: A target is invalid, or lists have another length than ``outputs``.
@@ -159,4 +159,4 @@ def targets(name: str, column: pa.Array, outputs: int) -> Labels:
         missing = np.isnan(values[bad[0]]).any()
         problem = "a missing target" if missing else "a target that is not a finite float32"
         raise CellError(name, bad, f"has {problem}")
-    return values.astype(np.float32)
+    return values

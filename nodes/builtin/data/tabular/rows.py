@@ -49,7 +49,7 @@ class Target:
     outputs: int
 
     def read(self, batch: pa.RecordBatch) -> Labels:
-        """Convert a batch's labels to int32 class indices [rows] or float32 targets [rows, outputs]."""
+        """Convert a batch's labels to int32 class indices [rows] or float64 targets [rows, outputs]."""
         if self.encoder is None:
             return labels.targets(self.name, batch[self.name], self.outputs)
         return labels.class_indices(self.name, batch[self.name], self.encoder)

@@ -15,7 +15,7 @@ from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
-from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.inference.trained import Predictions, TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
 from nodes.errors import DataError, ModelError
 from paramserver.base import Floats, suppress_echo
@@ -154,7 +154,7 @@ class Predictor:
             return [[row[name] for name in self._plain_types] for row in rows]
         return [{name: row[name] for name in self._plain_types} for row in rows]
 
-    def _format(self, results: Floats) -> list[dict[str, Any]]:
+    def _format(self, results: Predictions) -> list[dict[str, Any]]:
         rows, classes = results.tolist(), self._classes
         if not classes:
             return [{"y": row if len(row) > 1 else row[0]} for row in rows]

@@ -106,6 +106,6 @@ def _add_values(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> N
     ]
     y = g("Concat", *parts, axis=1)
     if (target := trained.schema.target) is not None:
-        y = g("Mul", y, np.array(target.std, np.float32))
-        y = g("Add", y, np.array(target.mean, np.float32))
-    g.output("predictions", y, np.float32, (trained.model.width,))
+        y = g("Mul", g.cast(y, np.float64), np.array(target.std, np.float64))
+        y = g("Add", y, np.array(target.mean, np.float64))
+    g.output("predictions", y, trained.dtype, (trained.model.width,))
