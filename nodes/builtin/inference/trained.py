@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -266,7 +266,7 @@ class TrainedModel:
             ```
         """
         batches = [np.empty((0, self.schema.outputs * self.schema.positions), self.dtype)]
-        return np.concatenate([*batches, *self.predict_batches(x, sql=sql)])
+        return cast(Predictions, np.concatenate([*batches, *self.predict_batches(x, sql=sql)]))
 
     def predict_batches(self, x: Inputs, *, sql: str | None = None) -> Iterator[Predictions]:
         """Predict like `predict`, but yield the results in batches, for data larger than memory."""
