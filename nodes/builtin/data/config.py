@@ -145,6 +145,7 @@ def dataset_name(path: Path) -> str:
 
 
 Location = Annotated[FilePath, AfterValidator(parse_location)]
+ColumnKey = Annotated[str | int, BeforeValidator(_label)]
 ColumnList = Annotated[tuple[str | int, ...], BeforeValidator(_columns)]
 
 
@@ -205,6 +206,12 @@ class DataConfig(Section):
             with `validation`. For `"mnist"`, an IDX image file or its directory.
         split_seed: The seed of the test and validation splits. It is independent of the run's seed,
             so that runs are compared on the same rows.
+        split_by_time: A column of dates or numbers in tabular data. The latest rows are then the test
+            split and those before them the validation split, instead of random rows. Rows with equal
+            times are in the same split.
+        split_by_group: A column of tabular data, such as a patient's ID. All rows with the same value
+            are then in the same split. The column is not a feature, unless `columns` or a step of
+            `pipeline` names it, or the model in `model.weights` reads it.
         standardize: `true` scales each feature to mean 0 and variance 1, `"min_max"` to the range 0
             to 1, and `false` leaves it unchanged. One-hot features are never scaled.
         rescale_pixels: Divide the features by 255 (`"digits"`: by 16) instead of standardizing
@@ -259,7 +266,7 @@ class DataConfig(Section):
     path: Location | None = None
     root: FilePath | None = None
     sql: Annotated[str, Field(min_length=1)] | None = None
-    label: Annotated[str | int, BeforeValidator(_label)] = -1
+    label: ColumnKey = -1
     header: Annotated[bool | Literal["auto"], BeforeValidator(_header)] = "auto"
     classes: Annotated[int, Field(gt=1, le=65536)] | None = None
     class_names: Annotated[tuple[str, ...], Strict(False), Field(min_length=2)] | None = None
@@ -269,6 +276,8 @@ class DataConfig(Section):
     validation: Fraction = 0.0
     validation_path: Location | None = None
     split_seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    split_by_time: ColumnKey | None = None
+    split_by_group: ColumnKey | None = None
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
     rescale_pixels: bool | None = None
     image_size: Size | None = None
@@ -296,8 +305,11 @@ class DataConfig(Section):
             return self  # `load_recipe` sets the source, and validates again
         if self.path is not None and self.kind != _source_by_suffix(self.path):
             self._set_default("source", self.kind)  # peers cannot look into the folder
-        if self.sql is not None and self.kind not in TABULAR_FORMATS:
-            raise field_error("sql", f"applies only to tabular data, not {self.kind}")
+        for key in ("sql", "split_by_time", "split_by_group"):
+            if getattr(self, key) is not None and self.kind not in TABULAR_FORMATS:
+                raise field_error(key, f"applies only to tabular data, not {self.kind}")
+        if self.split_by_time is not None and self.split_by_group is not None:
+            raise field_error("split_by_group", "cannot be combined with data.split_by_time")
         if self.sparse and self.kind not in TABULAR_FORMATS:
             raise field_error("sparse", f"applies only to tabular data, not {self.kind}")
         if self.kind == "text":

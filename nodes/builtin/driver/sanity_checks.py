@@ -143,6 +143,9 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
                 else f"{name}: no test row is of {len(few):,} classes ({named}; {most} at most): the "
                 "test says nothing about them"
             )
+        if len(unseen := np.flatnonzero((rows == 0) & (tested > 0))):
+            named = join_first([dataset.schema.labels[code] for code in unseen], MAX_LISTED_NAMES)
+            lines.append(f"{name}: only held-out rows are of class {named}: it cannot be learned")
     if batch_size > dataset.examples:
         lines.append(
             f"train.batch_size = {batch_size} is more than there are training rows "

@@ -21,6 +21,7 @@ from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueC
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
+from nodes.builtin.data.tabular.split_column import SplitColumn
 from nodes.errors import DataError
 from paramserver.base import echo, pluralize
 
@@ -86,6 +87,7 @@ class RowReader:
         target: The label column. Without a label column, every row needs a prediction, so no row is
             left out.
         config: A recipe's `data` section, which supplies `missing` and `on_error`.
+        split_column: The column by which the rows are split, which every row needs like its label.
     """
 
     def __init__(
@@ -95,7 +97,9 @@ class RowReader:
         inputs: Iterable[Input],
         target: Target | None,
         config: DataConfig,
+        split_column: SplitColumn | None = None,
     ) -> None:
+        self._split_column = split_column
         self._data, self._features, self._target = data, features, target
         self._parsers = {
             one.name: Input(name=one.name, kind="number") if one.numeric else one
@@ -179,10 +183,10 @@ class RowReader:
         if self._target is not None:
             name = self._target.name
             mask = labels.missing_labels(chunk.batch[name], self._target.encoder)
-            problem = f"missing label in {describe_column(self._data, name)}"
-            if mask.any() and not (self._skip or self._missing == "drop"):
-                raise self._error(chunk, mask, f"{problem}: fill it in, or {SKIP_ADVICE}")
-            chunk = self._leave_out(chunk, mask, "without a label", problem)
+            chunk = self._require(chunk, mask, "label", name)
+        if (column := self._split_column) is not None:
+            chunk, keys = self._valid(chunk, column.read)
+            chunk = self._require(chunk, np.isnan(keys), column.unit, column.input.name)
         # Rows are left out before they are assigned to a split, and before the pipeline is fitted.
         for name in self._features if self._skip or self._missing != "impute" else ():
             mask = chunk.batch[name].is_null().to_numpy(zero_copy_only=False)
@@ -195,6 +199,13 @@ class RowReader:
                     raise self._error(chunk, mask, f"{problem}: {advice}")
                 chunk = self._leave_out(chunk, mask, "with missing values (data.missing)", problem)
         return chunk
+
+    def _require(self, chunk: Chunk, missing: Mask, what: str, name: str) -> Chunk:
+        """Leave out or reject the rows that lack a value which cannot be imputed, such as a label."""
+        problem = f"missing {what} in {describe_column(self._data, name)}"
+        if missing.any() and not (self._skip or self._missing == "drop"):
+            raise self._error(chunk, missing, f"{problem}: fill it in, or {SKIP_ADVICE}")
+        return self._leave_out(chunk, missing, f"without a {what}", problem)
 
     def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
         while True:

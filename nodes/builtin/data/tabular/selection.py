@@ -56,8 +56,28 @@ def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> 
     return found
 
 
-def choose_features(data: TabularData, label: str, config: DataConfig) -> list[str]:
+def find_split_column(data: TabularData, label: str, config: DataConfig) -> str | None:
+    """Return the column that `data.split_by_time` or `data.split_by_group` names, if either is set.
+
+    Raises:
+        DataError: There is no such column, or it is the label.
+    """
+    for key in ("split_by_time", "split_by_group"):
+        if (column := getattr(config, key)) is not None:
+            if (name := find_column(data, column, f"data.{key}")) == label:
+                raise DataError(f"{data.name}: data.{key} is the label column {label!r}")
+            return name
+    return None
+
+
+def choose_features(
+    data: TabularData, label: str, config: DataConfig, inherited: Sequence[str] = ()
+) -> list[str]:
     """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the label.
+
+    The column of `data.split_by_group` is left out too, because what a model learns about one group
+    does not apply to the held-out groups. It stays if the user names it, or if it is among
+    ``inherited``, the columns of a model to fine-tune.
 
     Raises:
         DataError: A configured column does not exist, the label is dropped, or no feature remains.
@@ -68,6 +88,9 @@ def choose_features(data: TabularData, label: str, config: DataConfig) -> list[s
     dropped = set(_find_columns(data, config.drop, "data.drop"))
     if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
         raise DataError(f"{data.name}: data.drop includes the label column {label!r}")
+    if config.split_by_group is not None and config.columns is None:
+        named = {*inherited, *(name for step in config.pipeline for name in step.columns or ())}
+        dropped |= {find_column(data, config.split_by_group, "data.split_by_group")} - named
     chosen = [name for name in dict.fromkeys(names) if name != label and name not in dropped]
     if not chosen:
         raise DataError(

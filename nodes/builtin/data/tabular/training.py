@@ -28,6 +28,7 @@ from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
 from nodes.builtin.data.pipeline.inference import infer_formats
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
+from nodes.builtin.data.pipeline.values import Ints
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
@@ -45,10 +46,11 @@ from nodes.builtin.data.tabular.model_inputs import (
 )
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
-from nodes.builtin.data.tabular.selection import choose_features, find_column
+from nodes.builtin.data.tabular.selection import choose_features, find_column, find_split_column
+from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
 from nodes.errors import DataError
 from nodes.run import FIT_SAMPLE_STREAM, Progress, random_words
-from paramserver.base import echo
+from paramserver.base import Doubles, echo
 
 SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""
@@ -70,12 +72,17 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             options = ReadOptions(config, scratch=scratch, progress=progress.update)
             source = open_split(config, config.path, options)
             label = find_column(source, config.label, "data.label")
-            features = choose_features(source, label, config)
+            inherited = base.tabular.columns if base and base.tabular else ()
+            features = choose_features(source, label, config, inherited)
+            split_by = find_split_column(source, label, config)
+            columns = list(
+                dict.fromkeys([*features, label if split_by is None else split_by, label])
+            )
             verbatim = verbatim_columns(config, features, base)
             text = text_columns(config.pipeline, features)
             text += [label] if config.task == "classification" else []
-            data = stack.enter_context(source.parse([*features, label], text=text, exact=verbatim))
-            rows = _TrainingRows(name, data, verbatim, config, base)
+            data = stack.enter_context(source.parse(columns, text=text, exact=verbatim))
+            rows = _TrainingRows(name, data, features, split_by, verbatim, config, base)
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline)
@@ -90,6 +97,8 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
         for split, path in held_out.items():
             if path is not None:
                 other = open_split(config, path, options)
+                if rows.by_column is not None:
+                    rows.by_column.check_held_out(split, other)
                 paths = ImagePaths(path, directories)
                 with read_as_trained(
                     other, schema, InputOptions(config, labeled=True), paths
@@ -139,7 +148,9 @@ class _TrainingRows:
 
     Args:
         name: The dataset's name, for messages.
-        data: The feature columns, followed by the label column.
+        data: The feature columns and any column to split by, followed by the label column.
+        features: The feature columns.
+        split_by: The result of `find_split_column`.
         verbatim: The result of `verbatim_columns`.
         config: A recipe's `data` section.
         base: The schema of a model to fine-tune, or None.
@@ -149,13 +160,20 @@ class _TrainingRows:
         self,
         name: str,
         data: ParsedRows,
+        features: list[str],
+        split_by: str | None,
         verbatim: list[str],
         config: DataConfig,
         base: Schema | None,
     ) -> None:
         self.name, self.data, self.config, self.base = name, data, config, base
-        *self.features, label = data.schema.names
-        self.formats = infer_formats(data.sample(SAMPLE_ROWS), {*verbatim, label}, data.batches())
+        self.features, label = features, data.schema.names[-1]
+        sample = data.sample(SAMPLE_ROWS)
+        self.formats = infer_formats(sample, {*verbatim, label}, data.batches())
+        self._split_column = (
+            None if split_by is None else SplitColumn.infer(split_by, config, sample, self.formats)
+        )
+        del sample  # the passes below need the memory
         encoder = (
             _find_classes(data, label, config, base) if config.task == "classification" else None
         )
@@ -168,6 +186,12 @@ class _TrainingRows:
             self.counts += np.bincount(y, minlength=outputs) if encoder else len(y)
         if not self.counts.any():
             reader.finish()  # this raises an error that says why no row remains
+        self.by_column: ColumnSplitter | None = None
+        if self._split_column is not None:
+            self.by_column = ColumnSplitter(
+                data.name, config, self._split_column, data.rows, self._split_keys
+            )
+            echo(self.by_column.describe(features))
 
     def fit(self, paths: ImagePaths, sparse: bool | None) -> FittedPipeline:
         """Fit the pipeline to training rows, and print what the user should know about it.
@@ -175,7 +199,7 @@ class _TrainingRows:
         Invariant: every statistic and vocabulary comes from training rows only. Otherwise information
         from the held-out rows would leak into the features, and their metrics would look better than
         the model's results on new data. `_sample` therefore assigns the splits first and keeps only
-        training rows, and `write` later repeats the same assignment with a new `Splitter`.
+        training rows, and `write` later repeats the same assignment with a new splitter.
 
         For example, suppose that the training rows have the ages 20, 30 and 40, and a test row has the
         age 90 and the only city "Oslo". A missing age is imputed as the median 30, not 35, and "Oslo"
@@ -295,15 +319,31 @@ class _TrainingRows:
         splitter = self._splitter()
         for complete in reader.chunks(dense_width):
             chunk, y = reader.labels(complete)
-            if len(chunk):
+            if not len(chunk):
+                continue
+            if isinstance(splitter, ColumnSplitter):
+                yield chunk, y, splitter.assign(splitter.column.read(chunk.batch))
+            else:
                 classes = y.astype(np.int32, copy=False) if self.target.encoder else len(y)
                 yield chunk, y, splitter.assign(classes)
 
+    def _split_keys(self) -> Iterator[tuple[Ints, Doubles]]:
+        """Yield the positions of each chunk of valid rows, and their keys in the column to split by."""
+        assert self._split_column is not None
+        reader = self._reader()
+        for complete in reader.chunks():
+            chunk, _ = reader.labels(complete)
+            yield chunk.positions, self._split_column.read(chunk.batch)
+
     def _reader(self) -> RowReader:
         inputs = (one.input for one in self.formats.values())
-        return RowReader(self.data, self.features, inputs, self.target, self.config)
+        return RowReader(
+            self.data, self.features, inputs, self.target, self.config, self._split_column
+        )
 
-    def _splitter(self) -> Splitter:
+    def _splitter(self) -> Splitter | ColumnSplitter:
+        if self.by_column is not None:
+            return self.by_column
         config = self.config
         test, validation = config.test_path is None, config.validation_path is None
         return Splitter(self.name, config, self.counts, test=test, validation=validation)
