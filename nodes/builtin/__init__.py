@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from nodes.builtin.data.analysis.dataset import analyze_dataset
     from nodes.builtin.data.analysis.tabular import analyze_tabular
     from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
-    from nodes.builtin.data.config import TABULAR_FORMATS, parse_column
+    from nodes.builtin.data.config import TABULAR_FORMATS, parse_labels
     from nodes.builtin.data.dataset import Dataset
     from nodes.builtin.data.remote.mirror import local_path, local_sources
     from nodes.builtin.data.schema import Schema

@@ -46,7 +46,8 @@ ModelArgument = Annotated[
     typer.Argument(metavar="MODEL", help="Run or .safetensors file: a path or URL."),
 ]
 Label = Annotated[
-    str | None, typer.Option(help="Label column, by name or index. Default: as in the recipe.")
+    list[str] | None,
+    typer.Option(help="Label column, by name or index; repeat for several. Default: as trained."),
 ]
 Header = Annotated[
     bool | None, typer.Option(help="Whether the CSV has a header row. Default: as in the recipe.")
@@ -194,13 +195,16 @@ def _lines(
 ) -> Iterator[str]:
     """Yield predictions as chunks of CSV, with a leading ``file`` column if ``files`` is not empty.
 
-    The numbers are exact: nine significant digits round-trip any float32.
+    The numbers are exact: nine significant digits round-trip any float32. The classes of a multi-label
+    prediction are a JSON list.
     """
     buffer = io.StringIO()
     writer = csv.writer(buffer, lineterminator="\n")
-    names = trained.class_names
-    if names:
-        head = ["class", *(f"p_{name}" for name in names)]
+    names, multilabel = trained.class_names, trained.schema.task == "multilabel"
+    if trained.schema.target_names:
+        head = list(trained.schema.target_names)
+    elif names:
+        head = ["classes" if multilabel else "class", *(f"p_{name}" for name in names)]
     elif trained.schema.outputs == 1:
         head = ["y"]
     else:
@@ -208,10 +212,14 @@ def _lines(
     writer.writerow(["file", *head] if files else head)
     paths, digits = iter(files), ".9g" if trained.dtype == np.float32 else ""
     for batch in batches:
-        for row in batch:
-            numbers = [f"{value:{digits}}" for value in row.tolist()]
-            file = [next(paths)] if files else []
-            writer.writerow([*file, *([names[int(row.argmax())]] if names else []), *numbers])
+        for row in batch.tolist():
+            cells = [next(paths)] if files else []
+            if names:
+                found = trained.name_classes(row)
+                cells.append(
+                    found if isinstance(found, str) else json.dumps(found, ensure_ascii=False)
+                )
+            writer.writerow([*cells, *(f"{value:{digits}}" for value in row)])
         yield buffer.getvalue()
         buffer.seek(0)
         buffer.truncate()

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin import parse_column
+from nodes.builtin import parse_labels
 from nodes.run import PEER_KEYS, RunSettings, expand_ranges
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.errors import UserError
@@ -26,7 +26,8 @@ RecipeArgument = Annotated[
 Epochs = Annotated[int | None, typer.Option(help="Number of epochs.")]
 Data = Annotated[Path | None, typer.Option(help="Training data file or directory.")]
 Label = Annotated[
-    str | None, typer.Option(help="Label column, by name or index. Default: the last.")
+    list[str] | None,
+    typer.Option(help="Label column, by name or index; repeat for several. Default: the last."),
 ]
 ShowProgress = Annotated[
     ProgressMode, typer.Option(help="auto: a live display in a terminal, otherwise plain lines.")
@@ -117,5 +118,5 @@ def data_flags(data: Data, label: Label) -> dict[str, object]:
     """Map ``--data`` and ``--label`` to recipe keys; None means unset."""
     return {
         "data.path": str(data) if data is not None else None,
-        "data.label": parse_column(label) if label is not None else None,
+        "data.label": parse_labels(label) if label else None,
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -19,7 +19,9 @@ from paramserver.config import MAX_EXAMPLES, FilePath, Fraction, Section, field_
 SourceFormat = Literal[
     "digits", "iris", "mnist", "csv", "jsonl", "parquet", "npz", "images", "libsvm", "text"
 ]
-Task = Literal["classification", "regression"]
+Task = Literal["classification", "regression", "multilabel"]
+LabelColumns = str | int | tuple[str | int, ...]
+"""A label column by name or index, or several."""
 
 MissingPolicy = Literal["impute", "error", "drop"]
 Standardize = bool | Literal["min_max"]
@@ -60,6 +62,13 @@ def _label(value: object) -> object:
     if isinstance(value, bool) or not isinstance(value, str | int) or value == "":
         raise ValueError(f"must be a column name or a zero-based index, not {value!r}")
     return value
+
+
+def _labels(value: object) -> object:
+    """Normalize a list of label columns to a tuple, or to its only column."""
+    if not isinstance(value, list | tuple) or not value:
+        return _label(value)
+    return tuple(map(_label, value)) if len(value) > 1 else _label(value[0])
 
 
 def _header(value: object) -> object:
@@ -122,6 +131,12 @@ def _source_by_suffix(path: Path) -> SourceFormat | None:
 def parse_column(text: str) -> str | int:
     """Parse a command-line column argument: an index if it is an integer, otherwise a name."""
     return int(text) if text.removeprefix("-").isdecimal() else text
+
+
+def parse_labels(given: str | Sequence[str]) -> LabelColumns:
+    """Parse the value of `--label`, or its values if it was repeated; see `parse_column`."""
+    columns = tuple(map(parse_column, [given] if isinstance(given, str) else given))
+    return columns if len(columns) > 1 else columns[0]
 
 
 def drop_columns_option(columns: Iterable[str | int]) -> str:
@@ -189,7 +204,8 @@ class DataConfig(Section):
             `data`, and to other files by their quoted paths. It runs only on the machine where training
             is started.
         label: The label column of tabular data, by name or zero-based index. Negative indices count
-            from the end.
+            from the end. A list of columns gives several regression targets, or the 0/1 columns of a
+            multi-label classification.
         header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
         classes: The number of classes; by default the number of distinct training labels. If set,
             integer labels are used as class indices.
@@ -244,7 +260,7 @@ class DataConfig(Section):
         context_length: For text, the number of characters per example; by default 64.
         windows_per_epoch: For text, the number of examples sampled per epoch. By default the length
             of the training text divided by `context_length`.
-        task: `"classification"` or `"regression"`.
+        task: `"classification"`, `"regression"`, or `"multilabel"` if a row has any number of classes.
 
     Examples:
         ```toml
@@ -266,7 +282,7 @@ class DataConfig(Section):
     path: Location | None = None
     root: FilePath | None = None
     sql: Annotated[str, Field(min_length=1)] | None = None
-    label: ColumnKey = -1
+    label: Annotated[LabelColumns, BeforeValidator(_labels)] = -1
     header: Annotated[bool | Literal["auto"], BeforeValidator(_header)] = "auto"
     classes: Annotated[int, Field(gt=1, le=65536)] | None = None
     class_names: Annotated[tuple[str, ...], Strict(False), Field(min_length=2)] | None = None
@@ -327,11 +343,12 @@ class DataConfig(Section):
                 raise field_error(
                     "validation_path", f"is not supported for {self.kind}: set data.validation"
                 )
-        if self.task == "regression":
-            if self.kind not in FILE_SOURCES or self.kind in ("images", "text"):
-                raise field_error("task", f"{self.kind} supports only classification")
-            if self.classes is not None:
-                raise field_error("classes", "must not be set for regression")
+        if self.task != "classification" and self.kind not in (*TABULAR_FORMATS, "npz"):
+            raise field_error("task", f"{self.kind} supports only classification")
+        if self.task == "regression" and self.classes is not None:
+            raise field_error("classes", "must not be set for regression")
+        if isinstance(self.label, tuple) and self.kind not in TABULAR_FORMATS:
+            raise field_error("label", f"a list applies only to tabular data, not {self.kind}")
         self._check_pretrained()
         if self.kind != "images" and self.image_size is not None:
             raise field_error("image_size", f"applies only to image directories, not {self.kind}")
@@ -352,7 +369,7 @@ class DataConfig(Section):
                 "files: prepare them as it was trained, and save them as x and y in an .npz file",
             )
         if (names := self.class_names) is not None:
-            if self.task == "regression" or self.kind not in (*TABULAR_FORMATS, "npz"):
+            if self.task != "classification" or self.kind not in (*TABULAR_FORMATS, "npz"):
                 raise field_error(
                     "class_names", "applies only to classes in tabular data and .npz files"
                 )

@@ -39,9 +39,10 @@ class Dataset:
 
     All values are finite and all labels in range. Labels are int32 class indices [rows], or [rows,
     positions] for sequences. Regression targets are float32 [rows, outputs], standardized if
-    `schema.target` is set. In a text, there is a training row for every offset, and the label at
-    each position is the next character. If `schema.ids` is set, the methods that copy examples also
-    return their ids; otherwise they return None.
+    `schema.target` is set. A multi-label classification has such a target, 0 or 1, for each class. In a
+    text, there is a training row for every offset, and the label at each position is the next
+    character. If `schema.ids` is set, the methods that copy examples also return their ids; otherwise
+    they return None.
 
     `Split.features` and `Split.labels` read a whole split into memory. The features are then
     [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
@@ -87,7 +88,7 @@ class Dataset:
                 f"vocabulary size {self.outputs:,}, {pluralize(self.examples, 'window')} of "
                 f"{self.features} per epoch{''.join(f', {n:,} for {s}' for s, n in sizes if n)}>"
             )
-        nouns = ("class", "classes") if self.task == "classification" else ("target",)
+        nouns = ("target",) if self.task == "regression" else ("class", "classes")
         middle = f", {validation:,} validation" if validation else ""
         inputs = pluralize(self.features, "feature")
         if (ids := self.schema.ids) is not None:
@@ -122,7 +123,7 @@ class Dataset:
 
     @property
     def task(self) -> Task:
-        """Classification or regression."""
+        """Classification, regression or multi-label classification."""
         return self.schema.task
 
     @property

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
@@ -22,7 +22,7 @@ class InputOptions:
     Attributes:
         config: The `data` section, of which only the keys for the file format, `missing` and `on_error`
             are used. Its `sql` is never run.
-        label: The label column, if it is not where it was in training.
+        label: The label columns, if they are not where they were in training.
         sql: A query that the user gave explicitly.
         known_ids: Tells which ids a sparse model has weights for, so that unknown ids are reported.
         labeled: Read the labels too: class indices, or targets in their original units. Without
@@ -31,7 +31,7 @@ class InputOptions:
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
-    label: str | int | None = None
+    label: LabelColumns | None = None
     sql: str | None = None
     known_ids: KnownIds | None = None
     labeled: bool = False

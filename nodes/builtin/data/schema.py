@@ -19,7 +19,7 @@ class TabularSchema:
         pipeline: The `FittedPipeline` as JSON. Workers never parse it, so they need no Arrow.
         columns: The columns that the pipeline reads.
         names: All columns in order, to locate `columns` in a file without a header.
-        label: The label column, one of `names`.
+        labels: The label columns, which are among `names`.
         named: False if the file had no header; `names` are then "0", "1", ….
         decimal_comma: True if numbers had a decimal comma, as in "1,5".
         from_query: True if the data was the result of `data.sql`.
@@ -30,7 +30,7 @@ class TabularSchema:
     pipeline: str = field(repr=False)
     columns: tuple[str, ...]
     names: tuple[str, ...]
-    label: str
+    labels: tuple[str, ...]
     named: bool = True
     decimal_comma: bool = False
     from_query: bool = False
@@ -38,9 +38,12 @@ class TabularSchema:
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 
     def __post_init__(self) -> None:
-        features = set(self.names) - {self.label}
-        if len(features) != len(self.names) - 1 or not set(self.columns) <= features:
-            raise ValueError("names must list the label and each column once")
+        features = set(self.names) - set(self.labels)
+        if (
+            not 0 < len(self.labels) == len(self.names) - len(features)
+            or {*self.columns} - features
+        ):
+            raise ValueError("names must list each label and each column once")
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,7 @@ class Schema:
     every field.
 
     Attributes:
-        task: Classification or regression.
+        task: Classification, regression or multi-label classification.
         shape: The shape of one example before flattening.
         outputs: The number of classes or regression targets.
         class_names: The class names; empty if the classes are integers from 0.
@@ -113,6 +116,13 @@ class Schema:
         return self.class_names or tuple(str(number) for number in range(self.outputs))
 
     @property
+    def target_names(self) -> tuple[str, ...]:
+        """The names of a regression's targets if they came from several named columns, else empty."""
+        known = self.tabular if self.task == "regression" else None
+        return known.labels if known and known.named and len(known.labels) > 1 else ()
+
+    @property
     def label_encoder(self) -> LabelEncoder | None:
         """Maps the labels of later data to the model's classes; None in a regression."""
-        return LabelEncoder(self.labels, accept_indices=True) if self.labels else None
+        by_index = self.task == "classification"
+        return LabelEncoder(self.labels, accept_indices=by_index) if self.labels else None

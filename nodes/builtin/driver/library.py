@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
@@ -48,6 +48,8 @@ class TrainResult(Result):
     def __repr__(self) -> str:
         accuracy = f", accuracy {self.accuracy:.4f}" if self.accuracy is not None else ""
         accuracy += f", R2 {r2:.4f}" if (r2 := self.metrics.get("r2")) is not None else ""
+        if "hamming_loss" in self.metrics:
+            accuracy += f", micro F1 {self.metrics['micro']['f1']:.4f}"
         if "accuracy" in (baseline := self.metrics.get("baseline", {})):
             accuracy += f" (baseline {baseline['accuracy']:.4f})"
         epochs = pluralize(self.epochs, "epoch")
@@ -276,7 +278,7 @@ def evaluate(
     model: str | Path | TrainedModel,
     data: LabeledData | None = None,
     *,
-    label: str | None = None,
+    label: str | Sequence[str] | None = None,
     header: bool | None = None,
     sql: str | None = None,
     device: str = "auto",
@@ -287,7 +289,7 @@ def evaluate(
         model: A model, or a path that `paramserver.load` accepts.
         data: A file or a data frame of labeled rows, or ``(x, y)``; defaults to the test split of
             its recipe.
-        label: The label column of a CSV file; defaults to the recipe's.
+        label: The label column of tabular data, or several; defaults to the recipe's.
         header: Whether a CSV file has a header line; defaults to the recipe's setting.
         sql: A query that derives the model's columns from the tabular data. The query reads that data
             under the table name ``data``.

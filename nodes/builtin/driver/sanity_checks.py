@@ -120,9 +120,10 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
             f"{name}: the label is {label} in every training row, so there is nothing to learn: is "
             "data.label the right column?"
         )
-    if dataset.task == "regression":
+    if dataset.task != "classification":
+        names = dataset.schema.labels or dataset.schema.target_names or range(dataset.outputs)
         constant = np.equal(dataset.manifest.targets.minimum, dataset.manifest.targets.maximum)
-        if numbers := [str(number) for number in np.flatnonzero(constant)]:
+        if numbers := [str(names[number]) for number in np.flatnonzero(constant)]:
             which = join_first(numbers, MAX_LISTED_NAMES)
             lines.append(f"{name}: target {which} is the same in every training row")
     elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train), 20):

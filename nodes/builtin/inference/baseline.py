@@ -31,7 +31,13 @@ def find_warnings(schema: Schema, metrics: Mapping[str, Any], *, weighted: bool)
         return [f"the model is no better than always predicting the mean: R2 {metrics['r2']:.4f}"]
     present = [entry for entry in metrics["classes"] if entry["rows"]]
     baseline, lines = metrics["baseline"], []
-    if len(present) > 1 and not _beats_baseline(metrics, weighted=weighted):
+    if schema.task == "multilabel":
+        if metrics["loss"] >= (1 - MIN_LOSS_REDUCTION) * baseline["loss"] > 0:
+            lines.append(
+                "the model is no better than always predicting each class's frequency: loss "
+                f"{metrics['loss']:.4f} against {baseline['loss']:.4f}"
+            )
+    elif len(present) > 1 and not _beats_baseline(metrics, weighted=weighted):
         lines.append(
             f"the model is no better than always predicting {baseline['class']!r}: accuracy "
             f"{metrics['accuracy']:.4f} against {baseline['accuracy']:.4f}, loss "
@@ -42,6 +48,7 @@ def find_warnings(schema: Schema, metrics: Mapping[str, Any], *, weighted: bool)
         names = join_first([repr(entry["name"]) for entry in missed], MAX_LISTED_CLASSES)
         rows = sum(entry["rows"] for entry in missed)
         is_rare = 2 * rows / len(missed) < max(entry["rows"] for entry in present)
+        is_rare &= schema.task == "classification"
         advice = ": train with --set train.class_weights=balanced" if is_rare else ""
         lines.append(
             f"the model never predicts {'class' if len(missed) == 1 else 'the classes'} {names} "

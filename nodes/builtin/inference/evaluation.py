@@ -42,7 +42,7 @@ def evaluate_model(
     trained: TrainedModel,
     data: LabeledData | None,
     *,
-    label: str | None = None,
+    label: str | Sequence[str] | None = None,
     header: bool | None = None,
     sql: str | None = None,
     device: str = "auto",
@@ -53,7 +53,7 @@ def evaluate_model(
     Args:
         trained: The model.
         data: The data to evaluate on; None for the test split of the model's recipe.
-        label: Label column of tabular data; by default the column used in training.
+        label: Label column of tabular data, or several; by default those used in training.
         header: Whether a CSV file has a header row; by default as in training.
         sql: A query over tabular data. The query in the model's recipe is never run.
         device: Device selector, as for ``--device``.

@@ -30,6 +30,8 @@ EXACT_SUM_BYTES = 280
 """The serialized size of an exact sum of up to 2**31 values."""
 
 Int64Array = npt.NDArray[np.int64]
+_RowScores = tuple[Doubles, npt.NDArray[np.bool_], Int64Array]
+"""Each row's loss, whether it is a hit, and its cells of the confusion matrix."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,11 +43,14 @@ class MetricState:
     Attributes:
         rows: The number of rows accumulated.
         sums: In a classification, the exact sum of the losses and the number of top-k hits. In a
-            regression, four exact sums per target: y, y², squared error and absolute error.
+            multi-label classification, a hit is a row with all classes right. In a regression, four
+            exact sums per target: y, y², squared error and absolute error.
         pairs: The nonzero cells of the confusion matrix as ``true * classes + predicted``, ascending.
+            A multi-label classification has a 2 x 2 matrix per class: ``4 * class + 2 * true +
+            predicted``.
         counts: The number of rows in each of these cells.
         scores: The logits [rows, classes] for ROC AUC; no rows if they would exceed `MAX_SCORES`.
-        labels: The true classes [rows] that go with ``scores``.
+        labels: The true classes [rows], or indicators [rows, classes], that go with ``scores``.
     """
 
     rows: int
@@ -71,7 +76,7 @@ def compute_state(
         schema: The model's schema.
         outputs: Finite logits or regression outputs [rows, outputs]. For sequences, [rows,
             positions * outputs]; each position then counts as a row.
-        targets: Class indices [rows] or [rows, positions], or regression targets [rows, outputs].
+        targets: Class indices [rows] or [rows, positions], or targets [rows, outputs].
         examples: The size of the whole evaluation set, if this batch is only a part of it. It
             determines whether logits are stored for ROC AUC.
 
@@ -85,7 +90,8 @@ def compute_state(
     total_scores = (
         outputs.size if examples is None else examples * schema.positions * schema.outputs
     )
-    outputs, targets = outputs.reshape(-1, schema.outputs), targets.reshape(-1)
+    if schema.task == "classification":
+        outputs, targets = outputs.reshape(-1, schema.outputs), targets.reshape(-1)
     step, keep_scores = max(1, CHUNK_SCORES // schema.outputs), total_scores <= MAX_SCORES
     return merge_states(
         [
@@ -124,24 +130,32 @@ def cross_entropy(outputs: npt.NDArray[Any], labels: npt.NDArray[Any]) -> Double
 def _classification_state(
     outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep_scores: bool
 ) -> MetricState:
-    outputs = np.ascontiguousarray(outputs, np.float64)
+    outputs, labels = np.ascontiguousarray(outputs, np.float64), labels.astype(np.int32)
+    losses, hits, cells = (_score_classes if labels.ndim == 1 else _score_indicators)(
+        outputs, labels
+    )
+    pairs, counts = np.unique(cells, return_counts=True)
+    kept = len(outputs) if keep_scores else 0
+    sums = exact_sum(losses), int(hits.sum())
+    scores = outputs[:kept].astype(np.float32)
+    return MetricState(len(outputs), sums, pairs, counts.astype(np.int64), scores, labels[:kept])
+
+
+def _score_indicators(outputs: Doubles, labels: npt.NDArray[np.int32]) -> _RowScores:
+    predicted = outputs > 0
+    losses = np.logaddexp(0, np.where(labels, -outputs, outputs)).mean(axis=1)
+    cells = 4 * np.arange(outputs.shape[1]) + 2 * labels + predicted
+    return losses, (predicted == labels).all(axis=1), cells
+
+
+def _score_classes(outputs: Doubles, labels: npt.NDArray[np.int32]) -> _RowScores:
     rows, classes = outputs.shape
     true_logit = outputs[np.arange(rows), labels][:, None]
     # Ties favor the lower class index, as in argmax.
     tied_ahead = (outputs == true_logit) & (np.arange(classes) < labels[:, None])
-    top_k_hits = int((((outputs > true_logit) | tied_ahead).sum(axis=1) < TOP_K).sum())
-    pairs, counts = np.unique(
-        labels.astype(np.int64) * classes + outputs.argmax(axis=1), return_counts=True
-    )
-    kept = rows if keep_scores else 0
-    return MetricState(
-        rows,
-        (exact_sum(cross_entropy(outputs, labels)), top_k_hits),
-        pairs,
-        counts.astype(np.int64),
-        outputs[:kept].astype(np.float32),
-        labels[:kept].astype(np.int32),
-    )
+    hits = ((outputs > true_logit) | tied_ahead).sum(axis=1) < TOP_K
+    cells = labels.astype(np.int64) * classes + outputs.argmax(axis=1)
+    return cross_entropy(outputs, labels), hits, cells
 
 
 def _regression_state(outputs: Doubles, targets: Doubles) -> MetricState:
@@ -199,20 +213,22 @@ def deserialize_state(data: bytes, schema: Schema) -> MetricState:
 
 
 def _matches_schema(state: MetricState, schema: Schema) -> bool:
-    classes = schema.outputs if schema.task == "classification" else 0
+    classes = schema.outputs if schema.task != "regression" else 0
+    multilabel = schema.task == "multilabel"
     arrays = state.pairs, state.counts, state.labels
     kinds = [array.dtype.str for array in (*arrays, state.scores)]
     return bool(
         kinds == ["<i8", "<i8", "<i4", "<f4"]
-        and all(array.ndim == 1 for array in arrays)
+        and (state.pairs.ndim, state.labels.ndim) == (1, 1 + multilabel)
+        and state.labels.shape[1:] == (classes,) * multilabel
         and len(state.sums) == (2 if classes else 4 * schema.outputs)
         and state.pairs.shape == state.counts.shape
-        and ((state.pairs >= 0) & (state.pairs < classes**2)).all()
+        and ((state.pairs >= 0) & (state.pairs < classes * (4 if multilabel else classes))).all()
         and (state.counts > 0).all()
-        and int(state.counts.sum()) == (state.rows if classes else 0)
+        and int(state.counts.sum()) == state.rows * (classes if multilabel else min(classes, 1))
         and (not classes or 0 <= state.sums[1] <= state.rows)
         and state.scores.shape == (len(state.labels), classes)
         and len(state.labels) in (0, state.rows)
-        and ((state.labels >= 0) & (state.labels < classes)).all()
+        and ((state.labels >= 0) & (state.labels < (2 if multilabel else classes))).all()
         and np.isfinite(state.scores).all()
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +16,9 @@ from paramserver.base import Doubles, Floats
 
 MAX_CONFUSION_CLASSES = 1000
 """The largest number of classes for which a confusion matrix is computed."""
+
+Totals = npt.NDArray[Any]
+"""Numbers of rows."""
 
 
 def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
@@ -41,13 +45,22 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
     - `confusion`: The confusion matrix [true class][predicted class]; None for more than
       `MAX_CONFUSION_CLASSES` classes.
 
+    Multi-label metrics, for which a class is predicted if its probability exceeds 0.5:
+
+    - `loss`: The binary cross-entropy, averaged over rows and classes.
+    - `subset_accuracy`: The fraction of rows with all classes right.
+    - `hamming_loss`: The fraction of wrong decisions, over rows and classes.
+    - `macro`, `micro`, `classes`: As above, but the macro average covers all classes.
+    - `roc_auc`: The macro average over the classes that some rows have and others lack.
+    - `baseline`: The `loss` of predicting each class's frequency, and its `hamming_loss`.
+
     Regression metrics, averaged over the targets:
 
     - `mse`, `mae`: The mean squared and mean absolute error, in the original units.
     - `r2`: The coefficient of determination; None if a target is constant, where scikit-learn
       returns 0 or 1.
     - `loss`: The mean squared error on the scale used in training.
-    - `targets`: The `mse`, `mae` and `r2` of each target.
+    - `targets`: The `name`, `mse`, `mae` and `r2` of each target.
     - `baseline`: The `mse` and `loss` of always predicting the mean of these rows, whose `r2` is 0.
 
     Args:
@@ -64,11 +77,53 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
         >>> compute_metrics(schema, compute_state(schema, logits, labels))["accuracy"]
         0.5
     """
-    return (
-        _regression(schema, state)
-        if schema.task == "regression"
-        else _classification(schema, state)
-    )
+    if schema.task == "regression":
+        return _regression(schema, state)
+    return (_multilabel if schema.task == "multilabel" else _classification)(schema, state)
+
+
+def _multilabel(schema: Schema, state: MetricState) -> dict[str, object]:
+    cells = np.zeros((schema.outputs, 2, 2), np.int64)
+    cells.flat[state.pairs] = state.counts
+    true, predicted, correct = cells[:, 1].sum(axis=1), cells[:, :, 1].sum(axis=1), cells[:, 1, 1]
+    scores, decisions = _class_scores(true, predicted, correct), state.rows * schema.outputs
+    pooled = _class_scores(*(one.sum(keepdims=True) for one in (true, predicted, correct)))
+    shares = _ratio(cells.sum(axis=2), cells.sum(axis=(1, 2))[:, None])
+    areas = map(_binary_auc, state.scores.T, state.labels.T == 1)
+    defined = [area for area in areas if area is not None]
+    return {
+        "loss": mean(state.sums[0], state.rows),
+        "subset_accuracy": state.sums[1] / state.rows,
+        "hamming_loss": int((true + predicted - 2 * correct).sum()) / decisions,
+        "macro": {name: float(values.mean()) for name, values in scores.items()},
+        "micro": {name: float(values[0]) for name, values in pooled.items()},
+        "roc_auc": _mean(defined) if defined else None,
+        "baseline": {
+            "hamming_loss": float(shares.min(axis=1).mean()),
+            "loss": _entropy(shares) / schema.outputs,
+        },
+        "classes": _list_classes(schema, true, predicted, scores),
+    }
+
+
+def _class_scores(true: Totals, predicted: Totals, correct: Totals) -> dict[str, Doubles]:
+    """Return each class's precision, recall and F1, given its labels, predictions and hits."""
+    f1 = _ratio(2 * correct, true + predicted)
+    return {"precision": _ratio(correct, predicted), "recall": _ratio(correct, true), "f1": f1}
+
+
+def _list_classes(
+    schema: Schema, rows: Totals, predicted: Totals, scores: dict[str, Doubles]
+) -> list[dict[str, object]]:
+    return [
+        {"name": name, "rows": int(rows[code]), "predicted": int(predicted[code])}
+        | {score: float(values[code]) for score, values in scores.items()}
+        for code, name in enumerate(schema.labels)
+    ]
+
+
+def _entropy(shares: Doubles) -> float:
+    return math.fsum(shares[shares > 0] * np.log(1 / shares[shares > 0]))
 
 
 def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
@@ -79,8 +134,7 @@ def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
     np.add.at(predicted, predictions, state.counts)
     hits = labels == predictions
     correct[labels[hits]] = state.counts[hits]
-    precision, recall = _ratio(correct, predicted), _ratio(correct, true)
-    f1 = _ratio(2 * correct, true + predicted)
+    scores = _class_scores(true, predicted, correct)
     accuracy = int(correct.sum()) / rows
     present = true + predicted > 0
     shares = true[true > 0] / rows
@@ -93,31 +147,18 @@ def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
         "loss": mean(state.sums[0], rows),
         "accuracy": accuracy,
         "top_5": state.sums[1] / rows if classes > TOP_K else None,
-        "macro": {
-            name: float(values[present].mean())
-            for name, values in (("precision", precision), ("recall", recall), ("f1", f1))
-        },
+        "macro": {name: float(values[present].mean()) for name, values in scores.items()},
         "micro": dict.fromkeys(("precision", "recall", "f1"), accuracy),
         "mcc": _matthews(true.tolist(), predicted.tolist(), int(correct.sum())),
         "roc_auc": _roc_auc(state.scores, state.labels),
-        "balanced_accuracy": float(recall[true > 0].mean()),
+        "balanced_accuracy": float(scores["recall"][true > 0].mean()),
         "baseline": {
             "class": schema.labels[int(true.argmax())],
             "accuracy": int(true.max()) / rows,
             "balanced_accuracy": 1 / len(shares),
-            "loss": math.fsum(shares * np.log(1 / shares)),
+            "loss": _entropy(shares),
         },
-        "classes": [
-            {
-                "name": name,
-                "rows": int(true[code]),
-                "predicted": int(predicted[code]),
-                "precision": float(precision[code]),
-                "recall": float(recall[code]),
-                "f1": float(f1[code]),
-            }
-            for code, name in enumerate(schema.labels)
-        ],
+        "classes": _list_classes(schema, true, predicted, scores),
         "confusion": confusion,
     }
 
@@ -144,7 +185,7 @@ def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32]) -> float | None:
     return _mean(defined) if defined else None
 
 
-def _binary_auc(scores: Doubles, positive: npt.NDArray[np.bool_]) -> float | None:
+def _binary_auc(scores: Floats | Doubles, positive: npt.NDArray[np.bool_]) -> float | None:
     """Return the ROC AUC of a binary classifier, or None if only one class occurs.
 
     The AUC is the fraction of (positive, negative) pairs that are ranked correctly. A tie counts as
@@ -161,6 +202,7 @@ def _binary_auc(scores: Doubles, positive: npt.NDArray[np.bool_]) -> float | Non
 def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
     rows = state.rows
     scale = schema.target.std if schema.target is not None else (1.0,) * schema.outputs
+    names = schema.target_names or map(str, range(schema.outputs))
     mse, mae, variances, defined_r2 = [], [], [], []
     r2: list[float | None] = []
     for first in range(0, len(state.sums), 4):
@@ -183,8 +225,8 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
             "r2": 0.0,
         },
         "targets": [
-            dict(zip(("mse", "mae", "r2"), values, strict=True))
-            for values in zip(mse, mae, r2, strict=True)
+            dict(zip(("name", "mse", "mae", "r2"), values, strict=True))
+            for values in zip(names, mse, mae, r2, strict=True)
         ],
     }
 

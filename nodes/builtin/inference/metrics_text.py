@@ -14,8 +14,8 @@ SUMMARY_METRICS: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
     "balanced accuracy": lambda metrics: metrics["balanced_accuracy"] if _trades(metrics) else None,
     "macro F1": lambda metrics: metrics["macro"]["f1"],
     "ROC AUC": lambda metrics: metrics["roc_auc"],
-    "MCC": lambda metrics: metrics["mcc"],
-    "top-5 accuracy": lambda metrics: metrics["top_5"],
+    "MCC": lambda metrics: metrics.get("mcc"),
+    "top-5 accuracy": lambda metrics: metrics.get("top_5"),
 }
 """Classification metrics reported in addition to accuracy and loss, by display name."""
 
@@ -37,6 +37,9 @@ def describe_baseline(metrics: Mapping[str, Any]) -> tuple[str, str]:
     baseline = metrics["baseline"]
     if "mse" in baseline:
         return "baseline (always the mean)", f"R2 0  mean squared error {baseline['mse']:.6g}"
+    if "hamming_loss" in baseline:
+        scores = f"Hamming loss {baseline['hamming_loss']:.4f}  loss {baseline['loss']:.4f}"
+        return "baseline (always each class's frequency)", scores
     return (
         f"baseline (always {_display_name(baseline['class'])})",
         f"accuracy {baseline['accuracy']:.4f}  loss {baseline['loss']:.4f}"
@@ -49,7 +52,7 @@ def _trades(metrics: Mapping[str, Any]) -> bool:
 
     Class weights can cause this on purpose, so the report then also shows the balanced accuracy.
     """
-    return bool(metrics["accuracy"] < metrics["baseline"]["accuracy"])
+    return "accuracy" in metrics and bool(metrics["accuracy"] < metrics["baseline"]["accuracy"])
 
 
 def format_warnings(metrics: Mapping[str, Any]) -> list[str]:
@@ -59,8 +62,10 @@ def format_warnings(metrics: Mapping[str, Any]) -> list[str]:
 
 def _classification(metrics: Mapping[str, Any]) -> list[str]:
     rows = metrics["rows"]
+    main = _multilabel(metrics) if "hamming_loss" in metrics else {"accuracy": metrics["accuracy"]}
+    main["loss"] = metrics["loss"]
     lines = [
-        f"rows {rows:,}  accuracy {metrics['accuracy']:.4f}  loss {metrics['loss']:.4f}",
+        "  ".join([f"rows {rows:,}", *(f"{name} {value:.4f}" for name, value in main.items())]),
         "  ".join(f"{name} {value:.4f}" for name, value in summary_metrics(metrics).items()),
         ": ".join(describe_baseline(metrics)),
     ]
@@ -73,7 +78,19 @@ def _classification(metrics: Mapping[str, Any]) -> list[str]:
         worst = present[:MAX_LISTED]
         lines.append(f"the {len(worst)} classes of {len(classes):,} with the lowest F1:")
         return lines + _class_table(worst)
-    return lines + _class_table(classes) + _confusion_matrix(classes, metrics["confusion"], rows)
+    matrix = metrics.get("confusion")
+    return (
+        lines + _class_table(classes) + (_confusion_matrix(classes, matrix, rows) if matrix else [])
+    )
+
+
+def _multilabel(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the main metrics of a multi-label classification, by display name."""
+    return {
+        "micro F1": metrics["micro"]["f1"],
+        "subset accuracy": metrics["subset_accuracy"],
+        "Hamming loss": metrics["hamming_loss"],
+    }
 
 
 def _class_table(classes: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -110,10 +127,12 @@ def _regression(metrics: Mapping[str, Any]) -> list[str]:
     ]
     targets = metrics["targets"]
     if 1 < len(targets) <= MAX_LISTED:
-        lines.append("target      R2  mean absolute error  mean squared error")
+        names = [_display_name(entry["name"]) for entry in targets]
+        width = max(map(len, ["target", *names]))
+        lines.append(f"{'target':>{width}}      R2  mean absolute error  mean squared error")
         lines += [
-            f"{number:>6}  {_r2(entry):>6}  {entry['mae']:>19.6g}  {entry['mse']:>18.6g}"
-            for number, entry in enumerate(targets)
+            f"{name:>{width}}  {_r2(entry):>6}  {entry['mae']:>19.6g}  {entry['mse']:>18.6g}"
+            for name, entry in zip(names, targets, strict=True)
         ]
     return [*lines, ": ".join(describe_baseline(metrics))]
 
@@ -133,6 +152,8 @@ def main_metrics(result: Result) -> dict[str, float | None]:
     For a built-in model these are a few headline metrics, and for any other model all of its metrics.
     """
     metrics = result.metrics
+    if "hamming_loss" in metrics:
+        return _multilabel(metrics) | {"loss": result.test_loss}
     if "macro" in metrics:
         return {"accuracy": result.accuracy, "loss": result.test_loss}
     if "targets" in metrics:

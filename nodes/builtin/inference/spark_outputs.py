@@ -22,12 +22,14 @@ class SparkOutputs:
     """Computes the columns that Spark's evaluators expect from a model of tabular data.
 
     Raises:
-        ModelError: The model was not trained on tabular data with column names.
+        ModelError: The model was not trained on tabular data with column names, or is multi-label.
     """
 
     def __init__(self, model: TrainedModel) -> None:
         if model.schema.tabular is None or not model.schema.tabular.named:
             raise ModelError(f"{model.path}: Spark needs a model of tabular data with column names")
+        if model.schema.task == "multilabel":
+            raise ModelError(f"{model.path}: Spark has no multi-label predictions: use predict()")
         self._model, self._tabular = model, model.schema.tabular
 
     @cached_property

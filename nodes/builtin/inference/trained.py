@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import ValidationError
 
-from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source, parse_column
+from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source, parse_labels
 from nodes.builtin.data.encoded import IdBatch, Labels, fits_float32
 from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.label_encoding import label_key
@@ -42,6 +42,9 @@ Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame
 
 Predictions = Floats | Doubles
 """Probabilities or regression values: float64 if the targets were standardized, otherwise float32."""
+
+THRESHOLD = 0.5
+"""A multi-label model predicts the classes whose probability exceeds this."""
 
 READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
 """The keys of a stored recipe that apply to later files. `sql` must never be among them."""
@@ -170,7 +173,7 @@ class TrainedModel:
         self._recipe = saved.recipe
 
     def __repr__(self) -> str:
-        nouns = ("class", "classes") if self.schema.task == "classification" else ("target",)
+        nouns = ("target",) if self.schema.task == "regression" else ("class", "classes")
         features, size = pluralize(self.schema.features, "feature"), self.model.size
         parameters = pluralize(size, "parameter")
         if self.rows:
@@ -210,7 +213,7 @@ class TrainedModel:
             ) from None
         return recipe if isinstance(recipe, dict) else {}
 
-    @property
+    @cached_property
     def class_names(self) -> tuple[str, ...]:
         """The class names, in the order of `predict`'s columns; empty in a regression."""
         return self.schema.labels
@@ -281,7 +284,8 @@ class TrainedModel:
 
         Returns:
             The class labels [rows]. They are integers or booleans if all class names spell such values,
-            and the training labels did not have a string type. Otherwise they are strings.
+            and the training labels did not have a string type. Otherwise they are strings. A
+            multi-label model returns booleans [rows, classes], true where a probability exceeds 0.5.
 
         Raises:
             DataError: `x` is invalid; see `predict`.
@@ -289,10 +293,18 @@ class TrainedModel:
         """
         if self.schema.task == "regression":
             raise ModelError(f"{self.path}: a regression model has no classes: use predict()")
+        if self.schema.task == "multilabel":
+            return self.predict(x, sql=sql) > THRESHOLD
         self.require_one_prediction_per_row()
         best = [outputs.argmax(axis=1) for outputs in self.iter_outputs(x, sql=sql)]
         labels: npt.NDArray[Any] = self.class_labels[np.concatenate([np.empty(0, np.intp), *best])]
         return labels
+
+    def name_classes(self, probabilities: Sequence[float]) -> str | list[str]:
+        """Return the class that one row of `predict` stands for, or a multi-label model's classes."""
+        if self.schema.task == "classification":
+            return self.class_names[probabilities.index(max(probabilities))]
+        return [n for n, p in zip(self.class_names, probabilities, strict=True) if p > THRESHOLD]
 
     def require_one_prediction_per_row(self) -> None:
         """Raise `ModelError` for a language model, which predicts a class at every position."""
@@ -337,12 +349,15 @@ class TrainedModel:
             start += len(features)
 
     def input_options(
-        self, label: str | None = None, header: bool | None = None, sql: str | None = None
+        self,
+        label: str | Sequence[str] | None = None,
+        header: bool | None = None,
+        sql: str | None = None,
     ) -> InputOptions:
         """Return the options for reading tabular data. An argument of None keeps the default.
 
         Args:
-            label: The label column, by name or index.
+            label: The label column, by name or index, or several.
             header: Whether a CSV file has a header row.
             sql: A query to run over the data.
 
@@ -352,7 +367,7 @@ class TrainedModel:
         config = self._reading_config
         if header is not None:
             config = config.model_copy(update={"header": header})
-        column = parse_column(label) if label is not None else None
+        column = parse_labels(label) if label else None
         return InputOptions(config, column, sql, self._known_ids if self.rows else None)
 
     def _known_ids(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
@@ -403,7 +418,8 @@ class TrainedModel:
                 outputs = (forward if forward is not None else self._forward)(features, ids)
             except BadCheckpoint as error:
                 raise ModelError(str(error)) from None
-            outputs = self.model.predictions(outputs)
+            if self.schema.task == "regression":
+                outputs = self.model.predictions(outputs)
             if self.schema.target is not None:
                 # Rounding removes the last bits, which can depend on the size of the batch.
                 outputs = self.schema.target.inverse(outputs.astype(np.float32))
@@ -419,6 +435,8 @@ class TrainedModel:
             logits = outputs.reshape(-1, self.schema.outputs)  # one row per position of a sequence
             scores = np.exp(logits - logits.max(axis=1, keepdims=True))
             outputs = (scores / scores.sum(axis=1, keepdims=True)).reshape(outputs.shape)
+        elif self.schema.task == "multilabel":
+            outputs = self.model.predictions(outputs)
         return outputs.astype(self.dtype)
 
     @cached_property

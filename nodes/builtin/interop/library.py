@@ -103,7 +103,7 @@ def export_onnx(
 
     A model that was trained on tabular data has one input per column. Any other model has the inputs of
     ``model.inputs``, or a single one named ``input``. A classifier has the outputs ``probabilities``
-    and ``label``, and a regression model has ``predictions``.
+    and ``label`` (``labels`` if it is multi-label), and a regression model has ``predictions``.
 
     Args:
         model: A model, or a path that `paramserver.load` accepts.

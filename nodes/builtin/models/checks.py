@@ -88,7 +88,7 @@ def check_trainable(heads: Sequence[Head], plan: BackwardPlan) -> None:
 def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Dataset) -> None:
     """Raise ModelError, naming the key to change, if a layer or loss cannot accept the dataset."""
     schema = dataset.schema
-    if schema.task == "classification" and len(heads) > 1:
+    if schema.task != "regression" and len(heads) > 1:
         raise ModelError('model.outputs: multiple outputs require data.task = "regression"')
     stop = 0
     for head in heads:

@@ -16,6 +16,12 @@ CLASSIFICATION_LOSSES: tuple[Loss, ...] = ("cross_entropy", "hinge")
 """The losses that take class labels. All others take numeric targets."""
 DISTANCE_LOSSES: tuple[Loss, ...] = ("mean_squared_error", "mean_absolute_error")
 """The losses that compare a model's output directly with the target. All others take logits."""
+TASK_LOSSES: dict[str, tuple[Loss, ...]] = {
+    "classification": CLASSIFICATION_LOSSES,
+    "regression": (*DISTANCE_LOSSES, "binary_cross_entropy"),
+    "multilabel": ("binary_cross_entropy",),
+}
+"""The losses that each `data.task` can use. The first is its default."""
 Init = Literal[
     "glorot", "glorot_normal", "he", "he_normal", "lecun", "lecun_normal", "uniform", "normal", "zero"
 ]  # fmt: skip
@@ -55,7 +61,8 @@ class ModelConfig(Section):
             `loss`.
         loss: For classification, `"cross_entropy"` (the default; includes the softmax) or
             `"hinge"`. For regression, `"mean_squared_error"` (the default), `"mean_absolute_error"`
-            or `"binary_cross_entropy"` (includes the sigmoid).
+            or `"binary_cross_entropy"` (includes the sigmoid), which is the only loss of a
+            multi-label classification.
         init: The weight initializer. `"glorot"` (Glorot and Bengio 2010), `"he"` (He et al. 2015)
             and `"lecun"` (LeCun et al. 1998) are uniform; with the suffix `_normal` they are normal
             with the same variance. `"uniform"` and `"normal"` require `init_scale`. `"zero"` sets

@@ -22,13 +22,13 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
 The first layer's input is `(raw - input.mean) * input.factor`, or `raw * scale` without those
 tensors; for tabular data it is the output of the pipeline. In a regression, the prediction is the last
 layer's output, or `output * std + mean` if the metadata has a `target`.
-In a classification, apply softmax to get probabilities.
+In a classification, apply softmax to get probabilities, or the sigmoid if it is multi-label.
 
 Metadata (all values are strings):
 
-    format      paramserver-model/11
+    format      paramserver-model/12
     model       JSON with these keys:
-        task         classification or regression
+        task         classification, regression or multilabel
         shape        shape of one example; its product is the number of features
         outputs      number of classes or targets
         class_names  empty if the classes are integers from 0
@@ -65,7 +65,7 @@ from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema, Transform
 from nodes.builtin.data.schema import TabularSchema
-from nodes.builtin.models.config import CLASSIFICATION_LOSSES, ModelConfig
+from nodes.builtin.models.config import TASK_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
@@ -80,7 +80,7 @@ from paramserver.checkpoint import (
 from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-model/11"
+FORMAT = "paramserver-model/12"
 MEAN, FACTOR = "input.mean", "input.factor"
 
 DATA_KEY = "data"
@@ -137,10 +137,12 @@ class _ModelInfo(Schema):
             )
         for output in self.network.output_configs:
             loss = output.loss or self.network.loss or "cross_entropy"
-            if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
+            if loss not in TASK_LOSSES[self.task]:
                 raise field_error("task", f"{self.task} cannot use the loss {loss}")
         if self.image and (self.image.size is None or self.image.shape != self.shape):
             raise field_error("image", f"does not produce the shape {self.shape}")
+        if len(self.target_names) not in (0, self.outputs):
+            raise field_error("tabular", f"must have {self.outputs} label columns")
         target = self.target
         if target and not len(target.mean) == len(target.std) == self.outputs:
             raise field_error("target", f"mean and std must each have {self.outputs} values")

@@ -16,7 +16,7 @@ from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.builders import build
 from nodes.builtin.models.checks import check_data, check_inputs, check_outputs, check_trainable
-from nodes.builtin.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
+from nodes.builtin.models.config import CLASSIFICATION_LOSSES, TASK_LOSSES, Loss, ModelConfig
 from nodes.builtin.models.graph import (
     INPUT_NAME,
     INPUT_VERTEX,
@@ -243,11 +243,10 @@ class Model:
         Raises:
             ModelError: A layer or loss does not match the data or its task.
         """
-        is_classification = dataset.task == "classification"
-        default_loss: Loss = "cross_entropy" if is_classification else "mean_squared_error"
+        default_loss = TASK_LOSSES[dataset.task][0]
         for output in config.output_configs:
             loss = output.loss or config.loss or default_loss
-            if (loss in CLASSIFICATION_LOSSES) != is_classification:
+            if loss not in TASK_LOSSES[dataset.task]:
                 raise ModelError(
                     f'model.loss: "{loss}" is not a {dataset.task} loss: use "{default_loss}", or '
                     "change data.task"

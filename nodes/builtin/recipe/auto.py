@@ -159,7 +159,8 @@ def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
     rows may have only a few distinct values.
     """
     names = dataset.class_names
-    if len(names) > MAX_INTEGER_CLASSES and all(isinstance(label_key(name), int) for name in names):
+    many = dataset.task == "classification" and len(names) > MAX_INTEGER_CLASSES
+    if many and all(isinstance(label_key(name), int) for name in names):
         raise DataError(
             f"{config.path}: the label has {len(names):,} distinct numbers, though few in its first "
             'rows: set data.task to "regression" or "classification"'
@@ -234,9 +235,13 @@ def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, o
     task, infer = config.task, not {"data.task", "data.classes"} & set(given)
     with suppress_echo():
         label = summarize_label(config, strict=infer)
+    last = "" if "data.label" in given else " (the last column; --label selects another)"
+    if label.task is not None:
+        task = label.task if infer else task
+        echo(f"{config.path}: {_describe_task(task)} of {label.description}{last}")
+        return {"label": label.key, "task": task}
     if infer and label.numbers is not None and _is_continuous(np.array(label.numbers, float)):
         task = "regression"
-    last = "" if "data.label" in given else " (the last column; --label selects another)"
     values = "text"
     if label.numbers is not None:
         other = "classification predicts classes"
@@ -247,12 +252,19 @@ def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, o
 
 
 def _infer_npz_task(config: DataConfig) -> dict[str, object]:
-    """Return `data.task` for an .npz file, and print it, if the labels are continuous."""
+    """Return `data.task` for an .npz file, and print it, unless each row has one class."""
     assert config.path is not None
     with suppress_echo():
         shape, (source, y) = read_y(config.path)
     if y.dtype.kind not in "buif":
         return {}
+    if y.ndim == 2 and y.shape[1] > 1:
+        binary = bool(np.isin(y, (0, 1)).all())
+        if binary and (y.sum(axis=1) == 1).all():
+            return {}  # loading explains what to do with one-hot labels
+        task = "multilabel" if binary else "regression"
+        echo(f"{source} has {y.shape[1]} columns{' of 0 and 1' * binary}: {_describe_task(task)}")
+        return {"task": task}
     distinct = np.unique(y[~np.isnan(y)].astype(np.float64))
     image_labels = len(shape) > 2 and y.dtype.kind != "f"  # image datasets can have many classes
     if image_labels or not _is_continuous(distinct):
@@ -262,6 +274,10 @@ def _infer_npz_task(config: DataConfig) -> dict[str, object]:
         "(--set data.task=classification predicts classes)"
     )
     return {"task": "regression"}
+
+
+def _describe_task(task: str) -> str:
+    return "multi-label classification" if task == "multilabel" else task
 
 
 def _is_continuous(distinct: npt.NDArray[np.float64]) -> bool:

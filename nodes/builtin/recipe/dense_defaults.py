@@ -52,7 +52,7 @@ class DataSize:
         features: The number of features.
         outputs: The number of classes or targets.
         row_norm: The mean L1 norm of a row's features.
-        task: Classification or regression.
+        task: The value of `data.task`.
     """
 
     rows: int
@@ -114,6 +114,7 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     # With many classes, each weight has fewer rows that speak for it.
     l1 = min(L1_PRIOR / (size.rows * math.sqrt(max(size.outputs - 1, 1))), MAX_L1)
     l1 *= 2 if size.task == "regression" else 1  # the squared error's gradient has this factor
+    l1 /= size.outputs if size.task == "multilabel" else 1  # its loss is a mean over the classes
     if own_model:
         rate, l1 = min(rate, UNKNOWN_MODEL_RATE), 0.0
     start, end = round_setting(rate), round_setting(rate * FINAL_RATE)

@@ -30,7 +30,7 @@ PATIENCE = 3
 """The patience of early stopping. It is short because the weights of rare ids overfit quickly."""
 RATE_SCALE = 0.35
 """AdaGrad's learning rate for two classes and an example of unit length."""
-PRIOR = {"classification": 2.0, "regression": 16.0}
+PRIOR = {"classification": 2.0, "regression": 16.0, "multilabel": 2.0}
 """The number of examples whose squared gradients AdaGrad's accumulator starts with, by task.
 
 Without this prior, the first example with an id would move that id's weight by the full learning rate.
@@ -84,6 +84,7 @@ def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[
     rate = RATE_SCALE * math.sqrt(math.log2(max(classes, 2))) / size.norm
     # The shards see the mean gradient of a minibatch.
     prior = PRIOR[dense.task] * size.norm**2 / size.entries / chosen["batch_size"] ** 2
+    prior /= dense.outputs**2 if dense.task == "multilabel" else 1  # a mean over the classes
 
     def adagrad(rate: float) -> dict[str, Any]:
         keys = {"learning_rate": rate, "initial_accumulator": prior}

@@ -141,7 +141,7 @@ class TrialRecipes:
         if stopping.metric not in METRICS:
             raise UserError(f"--metric {stopping.metric}: use {' or '.join(METRICS)}")
         if stopping.metric == "accuracy" and self.dataset.task != "classification":
-            raise UserError("--metric accuracy: a regression has none: use loss")
+            raise UserError(f"--metric accuracy: a {self.dataset.task} task has none: use loss")
 
     def build(self, point: Point) -> tuple[Recipe, Dataset]:
         """Return the recipe and the dataset for a point of the search space.

@@ -26,7 +26,9 @@ def resolve_class_weights(
     if setting is None:
         return None
     if dataset.task != "classification":
-        raise ConfigurationError("train.class_weights: applies only to classification")
+        raise ConfigurationError(
+            "train.class_weights: applies only to classification with one class per row"
+        )
     names, counts = dataset.schema.labels, dataset.class_counts()
     if isinstance(setting, str):
         weights = 1 / np.maximum(counts, 1)

@@ -266,7 +266,9 @@ class ModelCompute:
 
         Standardized regression outputs and targets are first converted back to their original units.
         """
-        schema, outputs = self._dataset.schema, self._model.predictions(outputs)
+        schema = self._dataset.schema
+        if schema.task == "regression":
+            outputs = self._model.predictions(outputs)
         if schema.target is not None:
             outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
         return compute_state(schema, outputs, targets, len(self._dataset.test))

@@ -79,8 +79,8 @@ class Analysis:
         data: The name of the data.
         rows: The number of examples.
         sampled_rows: The size of the uniform sample that quantiles, histograms and leaks are from.
-        task: "classification" or "regression".
-        label: The label column of tabular data.
+        task: The value of `data.task`.
+        label: The label column of tabular data, or a list of several.
         shape: The shape of one example as the model sees it; None if nothing can be trained.
         sparse: True if the model also reads ids, which `shape` does not count.
         columns: The columns of tabular data, or a summary of all input values.
@@ -93,7 +93,7 @@ class Analysis:
     rows: int
     sampled_rows: int
     task: str
-    label: str | None = None
+    label: str | list[str] | None = None
     shape: tuple[int, ...] | None = None
     sparse: bool = False
     columns: list[ColumnSummary] = field(default_factory=list)

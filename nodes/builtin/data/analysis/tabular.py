@@ -25,7 +25,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.labels import count_labels, only_numbers
 from nodes.builtin.data.tabular.opening import open_split
-from nodes.builtin.data.tabular.selection import choose_features, find_column
+from nodes.builtin.data.tabular.selection import choose_features, find_labels
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
 from nodes.run import Progress
@@ -49,16 +49,18 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
         NotReady: The disk is full.
     """
     assert config.path is not None
-    classes = config.task == "classification"
     with Cache.default().scratch() as scratch, Progress(f"reading {config.path}") as progress:
         options = ReadOptions(config, scratch=scratch, progress=progress.update)
         source = open_split(config, config.path, options)
-        label = find_column(source, config.label, "data.label")
-        features = choose_features(source, label, config)
+        label, *others = labels = find_labels(source, config.label)
+        classes = config.task == "classification" and not others
+        features = choose_features(source, labels, config)
         text = [*text_columns(config.pipeline, features), *([label] if classes else [])]
         with source.parse(text=text, any_type=True) as data:
             sample = data.sample(SAMPLE_ROWS)
-            analysis = Analysis(data.name, data.rows, len(sample), config.task, label)
+            analysis = Analysis(
+                data.name, data.rows, len(sample), config.task, [*labels] if others else label
+            )
             sparse = None if choose_sparse else config.sparse
             formats = infer_formats(sample, set(verbatim_columns(config, features)), data.batches())
             inputs = _describe_training(analysis, config, sample, features, formats, sparse)
@@ -70,11 +72,11 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
                     _describe_sample(column, values[column.name])
             _count(analysis, data, inputs)
             if classes:
-                labels = (batch[label] for batch in data.batches())
-                _set_classes(analysis, count_labels(data, label, labels))
+                batches = (batch[label] for batch in data.batches())
+                _set_classes(analysis, count_labels(data, label, batches))
     for column in analysis.columns:
         analysis.warnings += _column_warnings(column, analysis.rows)
-    analysis.leaks = _find_leaks(analysis, values, label)
+    analysis.leaks = [leak for name in labels for leak in _find_leaks(analysis, values, name)]
     analysis.warnings[:0] = [_describe_leak(leak, source.named) for leak in analysis.leaks]
     return analysis
 
@@ -119,7 +121,7 @@ def _describe_training(
         else:
             inferred = infer_column(name, sample[name], formats.get(name))
             use = (inferred.unusable if name in features else None) or "dropped"
-            use = "label" if name == analysis.label else use
+            use = "label" if name in np.atleast_1d(analysis.label or []) else use
             if inferred.unusable == "unsupported":
                 columns[name] = ColumnSummary(name, str(sample[name].type).partition("<")[0], use)
                 continue

@@ -27,7 +27,7 @@ class Examples:
 
     Attributes:
         x: Features [rows, features] of any real dtype.
-        y: int32 class indices [rows], or float64 regression targets [rows, targets].
+        y: int32 class indices [rows], or targets [rows, targets].
     """
 
     x: RawFeatures

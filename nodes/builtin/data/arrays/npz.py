@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.arrays.assemble import Examples, RowView, assemble
-from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.config import DataConfig, Task
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import RawFeatures, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
@@ -52,7 +52,7 @@ def load_npz(config: DataConfig) -> Dataset:
 
     See `find_arrays` for the accepted array names. Features are numeric [rows, …]; channels-last
     images are converted to channels-first. Class labels are integers or strings [rows], and
-    regression targets are [rows] or [rows, targets].
+    regression targets are [rows] or [rows, targets]. Multi-label data has a 0/1 matrix [rows, classes].
 
     Raises:
         DataError: An array is missing or invalid.
@@ -78,7 +78,10 @@ def load_npz(config: DataConfig) -> Dataset:
         encoder = LabelEncoder(config.class_names, accept_indices=True)
     elif config.task == "classification":
         encoder = fit_label_encoder(class_keys(*y)[0], y.location, config.classes)
-    rows = {subset: attach_labels(flat[subset], y, encoder) for subset, (_, y) in arrays.items()}
+    rows = {
+        subset: attach_labels(flat[subset], y, encoder, config.task)
+        for subset, (_, y) in arrays.items()
+    }
     train = rows[TRAIN]
     for subset, other in rows.items():
         location, (_, *shape) = arrays[subset][0].location, arrays[subset][0].values.shape
@@ -214,10 +217,12 @@ def looks_like_pixels(x: npt.NDArray[Any]) -> bool:
     return x.dtype.kind != "f" or all((part == np.floor(part)).all() for _, part in chunks(x))
 
 
-def attach_labels(x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None) -> Examples:
+def attach_labels(
+    x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None, task: Task = "classification"
+) -> Examples:
     """Combine the features ``x`` and the labels ``y`` into `Examples`.
 
-    ``encoder`` converts the labels to class indices. If it is None, they are regression targets.
+    In a classification, ``encoder`` converts the labels to class indices.
 
     Raises:
         DataError: The row counts differ, or a label is invalid or unknown.
@@ -226,6 +231,14 @@ def attach_labels(x: RawFeatures, y: NamedArray, encoder: LabelEncoder | None) -
         raise DataError(
             f"{y.location} has shape {list(y.values.shape)}, but the features have {len(x)} rows"
         )
+    if task == "multilabel":
+        matrix = flatten_rows(*y)
+        if (bad := (matrix != 0) & (matrix != 1)).any():
+            raise DataError(
+                f"{y.location}, row {bad.any(axis=1).argmax()}: has {matrix[bad][0]!s}, but a "
+                "multi-label classification needs 0 or 1"
+            )
+        return Examples(x, matrix.astype(np.uint8))
     if encoder is None:
         return Examples(x, flatten_rows(*y).astype(np.float64))
     keys, inverse = class_keys(*y)
@@ -282,8 +295,8 @@ def class_keys(location: str, labels: npt.NDArray[Any]) -> _Factorized:
     """
     if labels.ndim > 1 and labels.size != len(labels):
         raise DataError(
-            f"{location} has shape {list(labels.shape)}, expected [rows]: if the labels are "
-            "one-hot, save their argmax(axis=1)"
+            f"{location} has shape {list(labels.shape)}, expected [rows]: if the labels are one-hot, "
+            'save their argmax(axis=1); otherwise set data.task to "multilabel" or "regression"'
         )
     if labels.dtype.kind in "US":
         return _string_keys(location, labels.reshape(-1))

@@ -68,8 +68,8 @@ class ArraySource(Source):
             features, labels = read_arrays(self.data, labeled=options.labeled)
             x = _check_features(*features, schema)
             if labels is not None:
-                y = npz.attach_labels(x, labels, schema.label_encoder).y
-                if schema.task == "regression" and y.shape[1] != schema.outputs:
+                y = npz.attach_labels(x, labels, schema.label_encoder, schema.task).y
+                if schema.task != "classification" and y.shape[1] != schema.outputs:
                     raise DataError(
                         f"{labels.location} has {y.shape[1]} targets, but the model has "
                         f"{schema.outputs}"

@@ -29,7 +29,8 @@ class Block:
 
     Attributes:
         x: The features.
-        y: Class indices [rows] or [rows, positions], or unscaled float64 targets [rows, targets].
+        y: Class indices [rows] or [rows, positions], or unscaled targets [rows, targets]: float64 in
+            a regression, and uint8 in a multi-label classification.
         ids: In a block that was read from its file, the id of each column of ``x.sparse``.
     """
 

@@ -127,7 +127,7 @@ class Split:
 
     def _label_buffer(self, rows: int) -> Labels:
         schema = self._schema
-        if schema.task == "regression":
+        if schema.task != "classification":
             return np.zeros((rows, schema.outputs), np.float32)
         return np.zeros(rows if schema.positions == 1 else (rows, schema.positions), np.int32)
 

@@ -46,6 +46,7 @@ RUN_BYTES = 64 << 20
 """The amount of training data that is shuffled in memory."""
 MAX_THREADS = 4
 """Threads that gather, hash and write blocks."""
+LABEL_TYPES = {"classification": "i4", "regression": "f8", "multilabel": "u1"}
 
 
 class _Written(NamedTuple):
@@ -133,11 +134,8 @@ class BlockWriter:
             x: The features; their type and their widths are the same in every call.
             y: Class indices [rows], or regression targets [rows, outputs] in their original units.
         """
-        if self._classes:
-            rows = Block(_stored(x), y.astype(np.int32, copy=False))
-        else:
-            targets = y.astype(np.float64, copy=False).reshape(len(y), self._schema.outputs)
-            rows = Block(_stored(x), targets)
+        y = y.astype(LABEL_TYPES[self._schema.task], copy=False)
+        rows = Block(_stored(x), y if self._classes else y.reshape(len(y), self._schema.outputs))
         self._check_layout(rows)
         if not isinstance(split, str) and len(split) != len(rows):
             raise ValueError(f"{self._name}: {len(split)} splits for {len(rows)} rows")
@@ -306,7 +304,7 @@ class BlockWriter:
         schema, reconstruct = self._schema, self._config.reconstruct
         if reconstruct:
             schema = replace(schema, task="regression", outputs=schema.features, class_names=())
-        elif moments is not None and self._config.standardize_target:
+        elif moments and schema.task == "regression" and self._config.standardize_target:
             schema = replace(schema, target=moments.scale())
         return Manifest(
             data_schema=schema,

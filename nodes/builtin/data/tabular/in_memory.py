@@ -18,6 +18,7 @@ from nodes.builtin.data.readers.in_memory import (
     is_sparse_matrix,
     is_stream,
     require_absent,
+    to_array,
     writing,
 )
 from nodes.builtin.data.readers.tabular.frames import Frame
@@ -59,7 +60,7 @@ def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     if not isinstance(rows, list | tuple):
         rows = np.asarray(rows)
     used = list(known.columns)
-    names = [name for name in known.names if name != known.label]
+    names = [name for name in known.names if name not in known.labels]
     expected = pluralize(len(names), "value") + (f": {list_names(names)}" if known.named else "")
     kinds = (list, tuple, np.ndarray)
     if isinstance(rows, np.ndarray) and rows.ndim == len(names) == 1:
@@ -123,35 +124,53 @@ def sparse_rows(name: str, rows: Sequence[Any]) -> pa.Array:
     return pa.array(entries, pa.map_(pa.uint64(), pa.float64()))
 
 
-def with_labels(x: object, y: Any, label: str | None = None) -> tuple[pa.Table, str]:
-    """Return the data frame ``x`` with the labels ``y`` as its last column, and that column's name.
+def with_labels(x: object, y: Any, names: tuple[str, ...] = ()) -> tuple[pa.Table, tuple[str, ...]]:
+    """Return the data frame ``x`` with the labels ``y`` as its last columns, and those columns' names.
 
     Args:
         x: The features.
-        y: One label per row, or regression targets [rows, targets].
-        label: The name for the column; by default the name of ``y``, if ``y`` has a name that is not
-            already a column of ``x``.
+        y: One label or one list of classes per row, or a matrix or data frame [rows, targets].
+        names: The label columns of an existing model. By default they are named as in ``y``. A matrix
+            becomes one column of lists, unless there are several names.
 
     Raises:
-        DataError: The lengths differ.
+        DataError: The shapes differ, or a label is among the features.
     """
     frame = to_arrow(x)
-    if label is None:
-        name = getattr(y, "name", None)
-        label = name.strip() if isinstance(name, str) and name.strip() else DEFAULT_LABEL
-        if label in frame.column_names and isinstance(name, str) and label == name.strip():
-            raise DataError(f"data: the label {label!r} is also a column of x: drop it from x")
+    own = (
+        [name.strip()] if isinstance(name := getattr(y, "name", None), str) and name.strip() else []
+    )
+    if is_frame(y):
+        table = to_arrow(y)
+        own = table.column_names
+        columns = table.select(names).columns if set(names) == set(own) else table.columns
+        if all(name.isdecimal() for name in own):  # pandas' default names
+            own = []
+        elif len(names) > 1 and set(names) != set(own):
+            raise DataError(f"data: y has the columns {list_names(own)}, not {list_names(names)}")
+    elif len(names) > 1 or getattr(y, "ndim", 1) == 2:
+        columns = list(np.atleast_2d(to_array(y, "y").T))
+    else:
+        columns = [y]
+    if names:
+        frame = frame.drop_columns([name for name in names if name in frame.column_names])
+    elif shared := [name for name in own if name in frame.column_names]:
+        raise DataError(f"data: the label {shared[0]!r} is also a column of x: drop it from x")
+    else:
+        label = DEFAULT_LABEL
         while label in frame.column_names:
             label += "_"
-    elif label in frame.column_names:
-        frame = frame.drop_columns(label)
-    if is_frame(y) or (isinstance(y, np.ndarray) and y.ndim == 2):
-        columns = to_arrow(y).columns if is_frame(y) else list(y.T)
-        y = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
-    column = to_arrow({label: y})[0]
-    if len(column) != len(frame):
-        raise DataError(f"data: y has {len(column):,} rows, but x has {len(frame):,}")
-    return frame.append_column(label, column), label
+        names = tuple(own) or (label,)
+    if len(names) == 1 < len(columns):
+        columns = [np.stack(columns, axis=1)]
+    if len(columns) != len(names):
+        raise DataError(f"data: y has {len(columns)} of the model's {len(names)} targets")
+    for name, values in zip(names, columns, strict=True):
+        column = to_arrow({name: values})[0]
+        if len(column) != len(frame):
+            raise DataError(f"data: y has {len(column):,} rows, but x has {len(frame):,}")
+        frame = frame.append_column(name, column)
+    return frame, names
 
 
 def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
@@ -181,7 +200,7 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
     else:
         frame, label = with_labels(*data[:2])
         files = [[frame], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[frame]]
-        keys["data.label"] = label
+        keys["data.label"] = list(label) if len(label) > 1 else label[0]
     for key, frames, path in zip(("data.path", "data.test_path"), files, paths, strict=False):
         keys[key] = str(path)
         require_absent(path)

@@ -1,9 +1,9 @@
-"""Encodes the data's label column as class indices or regression targets."""
+"""Encodes the data's label columns as class indices, regression targets or multi-label indicators."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +14,12 @@ from nodes.builtin.data.encoded import Labels, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
-from nodes.builtin.data.readers.tabular.cells import is_missing_token, missing_tokens, parse_number
+from nodes.builtin.data.readers.tabular.cells import (
+    is_missing_token,
+    missing_tokens,
+    parse_number,
+    to_text,
+)
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
@@ -25,14 +30,14 @@ BOOLEANS = ("false", "true")
 
 
 def count_labels(data: ParsedRows, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
-    """Count the rows of each label, given the batches of a column of strings.
+    """Count the rows of each label, given the batches of a column of strings or of lists.
 
     Raises:
         DataError: There are far too many distinct labels for a classification.
     """
     counts: Counter[str] = Counter()
     for column in columns:
-        values, rows = pc.value_counts(column.drop_null()).flatten()
+        values, rows = pc.value_counts(_items(column).drop_null()).flatten()
         counts.update(dict(zip(values.to_pylist(), rows.to_pylist(), strict=True)))
         if len(counts) > MAX_DISTINCT_LABELS:
             raise DataError(
@@ -40,6 +45,36 @@ def count_labels(data: ParsedRows, label: str, columns: Iterator[pa.Array]) -> C
                 f'{MAX_DISTINCT_LABELS:,} distinct values: set data.task = "regression"'
             )
     return counts
+
+
+def _items(column: pa.Array) -> pa.Array:
+    """Return the items of a column of lists as strings, or any other column unchanged."""
+    return to_text(pc.list_flatten(column)) if pa.types.is_list(column.type) else column
+
+
+def lists_classes(columns: Iterable[pa.Array]) -> bool:
+    """Return True if the batches of a label column hold lists of classes, such as ["big", "old"].
+
+    Lists of 0 and 1 that all have one length are instead the rows of an indicator matrix, which has a
+    position for each class.
+    """
+    lengths: set[int] = set()
+    for column in columns:
+        if not pa.types.is_list(column.type):
+            return False
+        lengths.update(pc.unique(pc.list_value_length(column)).drop_null().to_pylist())
+        if len(lengths) > 1 or pa.types.is_string(column.type.value_type) or not is_binary(column):
+            return True
+    return lengths == {1}
+
+
+def is_binary(column: pa.Array) -> bool:
+    """Return True if a column, or its lists, has only 0, 1, false, true and missing values."""
+    values = pc.unique(pc.list_flatten(column) if pa.types.is_list(column.type) else column)
+    return all(
+        text.lower() in BOOLEANS or parse_number(text) in (0, 1) or is_missing_token(text)
+        for text in map(str, values.drop_null().to_pylist())
+    )
 
 
 def only_numbers(labels: Collection[str]) -> bool:
@@ -81,21 +116,28 @@ def find_classes(
 def _first_row(data: ParsedRows, name: str, text: str) -> int:
     start = 0
     for batch in data.batches():
-        if (row := pc.index(batch[name], text).as_py()) >= 0:
-            return start + int(row)
+        if (row := pc.index(_items(column := batch[name]), text).as_py()) >= 0:
+            return start + int(_item_rows(column)[row])
         start += len(batch)
     raise ValueError(f"{text!r} is not in column {name!r}")
+
+
+def _item_rows(column: pa.Array) -> npt.NDArray[np.integer]:
+    """Return the row of each value that `_items` returns."""
+    is_list = pa.types.is_list(column.type)
+    return np.asarray(pc.list_parent_indices(column)) if is_list else np.arange(len(column))
 
 
 def missing_labels(column: pa.Array, encoder: LabelEncoder | None) -> npt.NDArray[np.bool_]:
     """Return a mask [rows] of the missing labels.
 
     A label is missing if it is empty, or if it is a token such as "NA" that does not name a class.
+    An empty list is not missing: it says that the row has none of the classes.
     """
     if encoder is None and pa.types.is_string(column.type):
         return missing_tokens(column)
     missing = column.is_null()
-    if encoder is not None:
+    if encoder is not None and not pa.types.is_list(column.type):
         tokens = [
             text
             for text in pc.unique(column).drop_null().to_pylist()
@@ -109,21 +151,46 @@ def missing_labels(column: pa.Array, encoder: LabelEncoder | None) -> npt.NDArra
 def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     """Return int32 class indices [rows] for a column of strings without missing values.
 
+    For a column of lists, the result has an index for each item of each list.
+
     Raises:
         CellError: Labels are not among the classes.
     """
-    encoded = pc.dictionary_encode(column)
+    items = _items(column).fill_null("")
+    encoded = pc.dictionary_encode(items)
     found = [encoder.find(label_key(text)) for text in encoded.dictionary.to_pylist()]
     codes = np.array([-1 if index is None else index for index in found], np.int32)
     labels: npt.NDArray[np.int32] = codes[encoded.indices.to_numpy()]
     if len(unknown := np.flatnonzero(labels < 0)):
         raise CellError(
             name,
-            unknown,
-            f"has the label {column[unknown[0]].as_py()!r:.60}, which is not one of the "
+            np.unique(_item_rows(column)[unknown]),
+            f"has the label {items[unknown[0]].as_py()!r:.60}, which is not one of the "
             f"{len(encoder.names)} classes ({encoder.listed})",
         )
     return labels
+
+
+def indicators(name: str, column: pa.Array, encoder: LabelEncoder | None, outputs: int) -> Labels:
+    """Return the 0/1 matrix [rows, outputs] for one column of a multi-label classification.
+
+    With an ``encoder``, the column has lists of classes. Otherwise it has 0 and 1, or lists of them.
+
+    Raises:
+        CellError: A class is unknown, or a value is neither 0 nor 1.
+    """
+    if encoder is not None:
+        matrix = np.zeros((len(column), outputs), np.uint8)
+        matrix[_item_rows(column), class_indices(name, column, encoder)] = 1
+        return matrix
+    if pa.types.is_string(column.type):
+        words = pc.index_in(pc.utf8_lower(column), pa.array(BOOLEANS))
+        column = pc.coalesce(words.cast(pa.string()), column)
+    values = targets(name, column, outputs)
+    if (bad := (values != 0) & (values != 1)).any():
+        problem = f"has {values[bad][0]:g}, but a multi-label classification needs 0 or 1"
+        raise CellError(name, np.flatnonzero(bad.any(axis=1)), problem)
+    return values.astype(np.uint8)
 
 
 def count_targets(data: ParsedRows, label: str) -> int:

@@ -18,7 +18,6 @@ from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
-from nodes.builtin.data.tabular.labels import count_targets
 from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
 from nodes.builtin.data.tabular.selection import match_columns
 from nodes.errors import DataError
@@ -71,11 +70,12 @@ def read_as_trained(
         DataError: A column is missing, or a value is invalid.
     """
     known = schema.tabular or _unnamed_numbers(schema.features)
-    names, label = match_columns(source, known, options.label)
-    if options.labeled and label is None:
-        name = f" {known.label!r}" if known.named and options.label is None else ""
+    names, found = match_columns(source, known, options.label)
+    if options.labeled and not found:
+        absent = [name for name in known.labels if name not in source.names]
+        name = f" {absent[0]!r}" if absent and known.named and options.label is None else ""
         raise DataError(f"{source.name}: has no label column{name}, which evaluation requires")
-    labels = [label] if label is not None and options.labeled else []
+    labels = found if options.labeled else ()
     if schema.tabular is None:  # errors then show the names that the data has
         inputs, trained_names = [Input(name=name, kind="number") for name in names], names
         width, encode = schema.features, _array_encoder(schema)
@@ -87,7 +87,8 @@ def read_as_trained(
             pipeline.dense_width,
             pipeline_encoder(pipeline, paths, options.known_ids),
         )
-    text = [one.name for one in inputs if one.path != "{}"] + (labels if schema.labels else [])
+    text = [one.name for one in inputs if one.path != "{}"]
+    text += labels if schema.task == "classification" else ()
     exact = [one.name for one in inputs if not one.is_plain_number]
 
     def chunks(reader: RowReader) -> Iterator[tuple[Encoded, Labels | None]]:
@@ -102,13 +103,11 @@ def read_as_trained(
         reader.finish()
 
     with source.parse([*names, *labels], text=text, exact=exact) as data:
-        target = Target(labels[0], schema.label_encoder, schema.outputs) if labels else None
-        if (
-            target
-            and not schema.labels
-            and (count := count_targets(data, target.name)) != schema.outputs
-        ):
-            raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
+        target = None
+        if labels:
+            target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
+            if (count := target.outputs) != schema.outputs:
+                raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
         yield ModelInputs(data.rows, chunks(RowReader(data, names, inputs, target, options.config)))
 
 
@@ -118,7 +117,7 @@ def _unnamed_numbers(features: int) -> TabularSchema:
     The first ``features`` columns are the features, and the last column is the label.
     """
     names = tuple(map(str, range(features + 1)))
-    return TabularSchema("", names[:-1], names, names[-1], named=False)
+    return TabularSchema("", names[:-1], names, names[-1:], named=False)
 
 
 def _array_encoder(schema: Schema) -> Encode:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.config import DataConfig, Task
 from nodes.builtin.data.encoded import Encoded, Labels, Mask
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
@@ -37,23 +37,59 @@ Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
 
 @dataclass(frozen=True)
 class Target:
-    """The label column of tabular data.
+    """The label columns of tabular data.
 
     Attributes:
-        name: Its name in the data.
-        encoder: Its classes, or None in a regression.
+        names: Their names in the data.
+        task: What the labels mean.
+        encoder: The classes, if the labels name them. None if the labels are numbers.
         outputs: The number of classes or regression targets.
     """
 
-    name: str
+    names: tuple[str, ...]
+    task: Task
     encoder: LabelEncoder | None
     outputs: int
 
+    @staticmethod
+    def of(
+        data: ParsedRows,
+        names: tuple[str, ...],
+        task: Task,
+        classes: Callable[[], LabelEncoder | None],
+    ) -> Target:
+        """Describe the label columns ``names``; ``classes`` is called if they name classes.
+
+        Raises:
+            DataError: The columns do not suit the task.
+        """
+        first, several = names[0], len(names) > 1
+        if task == "classification" and several:
+            raise DataError(
+                f"{data.name}: a classification has one label column, not {len(names)}: set data.task "
+                'to "regression", or to "multilabel" for columns of 0 and 1'
+            )
+        listed = task == "multilabel" and not several
+        if listed and not pa.types.is_list(data.schema.field(first).type):
+            raise DataError(
+                f"{data.name}: label {describe_column(data, first)} has no lists, which a multi-label "
+                "classification needs: name several columns of 0 and 1, or split it in data.sql"
+            )
+        listed = listed and labels.lists_classes(batch[first] for batch in data.batches())
+        if (listed or task == "classification") and (encoder := classes()) is not None:
+            return Target(names, task, encoder, len(encoder.names))
+        counts = [labels.count_targets(data, name) for name in names]
+        return Target(names, task, None, len(names) if several else counts[0])
+
     def read(self, batch: pa.RecordBatch) -> Labels:
-        """Convert a batch's labels to int32 class indices [rows] or float64 targets [rows, outputs]."""
-        if self.encoder is None:
-            return labels.targets(self.name, batch[self.name], self.outputs)
-        return labels.class_indices(self.name, batch[self.name], self.encoder)
+        """Convert a batch's labels to int32 class indices [rows] or to targets [rows, outputs]."""
+        if self.task == "classification":
+            assert self.encoder is not None
+            return labels.class_indices(self.names[0], batch[self.names[0]], self.encoder)
+        width = self.outputs // len(self.names)
+        if self.task == "regression":
+            return np.hstack([labels.targets(name, batch[name], width) for name in self.names])
+        return np.hstack([labels.indicators(n, batch[n], self.encoder, width) for n in self.names])
 
 
 @dataclass(frozen=True, eq=False)
@@ -180,10 +216,10 @@ class RowReader:
             echo(line)
 
     def _complete(self, chunk: Chunk) -> Chunk:
-        if self._target is not None:
-            name = self._target.name
-            mask = labels.missing_labels(chunk.batch[name], self._target.encoder)
-            chunk = self._require(chunk, mask, "label", name)
+        if (target := self._target) is not None:
+            for name in target.names:
+                mask = labels.missing_labels(chunk.batch[name], target.encoder)
+                chunk = self._require(chunk, mask, "label", name)
         if (column := self._split_column) is not None:
             chunk, keys = self._valid(chunk, column.read)
             chunk = self._require(chunk, np.isnan(keys), column.unit, column.input.name)

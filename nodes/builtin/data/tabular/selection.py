@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Sequence
 
-from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import TabularSchema
@@ -43,6 +43,21 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
     raise DataError(f"{data.name}: no column named {column!r}{hint}")
 
 
+def find_labels(data: TabularData, label: LabelColumns, key: str = "data.label") -> tuple[str, ...]:
+    """Resolve one or several label columns to their names; see `find_column`.
+
+    Raises:
+        DataError: A column does not exist, or is given twice.
+    """
+    given = label if isinstance(label, tuple) else (label,)
+    names = tuple(find_column(data, column, key) for column in given)
+    if len(set(names)) < len(names):
+        raise DataError(
+            f"{data.name}: {key} has {describe_column(data, max(names, key=names.count))} twice"
+        )
+    return names
+
+
 def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> list[str]:
     """Return the names of the columns that the user selected by name or by index.
 
@@ -56,7 +71,7 @@ def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> 
     return found
 
 
-def find_split_column(data: TabularData, label: str, config: DataConfig) -> str | None:
+def find_split_column(data: TabularData, labels: Sequence[str], config: DataConfig) -> str | None:
     """Return the column that `data.split_by_time` or `data.split_by_group` names, if either is set.
 
     Raises:
@@ -64,16 +79,16 @@ def find_split_column(data: TabularData, label: str, config: DataConfig) -> str 
     """
     for key in ("split_by_time", "split_by_group"):
         if (column := getattr(config, key)) is not None:
-            if (name := find_column(data, column, f"data.{key}")) == label:
-                raise DataError(f"{data.name}: data.{key} is the label column {label!r}")
+            if (name := find_column(data, column, f"data.{key}")) in labels:
+                raise DataError(f"{data.name}: data.{key} is the label column {name!r}")
             return name
     return None
 
 
 def choose_features(
-    data: TabularData, label: str, config: DataConfig, inherited: Sequence[str] = ()
+    data: TabularData, labels: Sequence[str], config: DataConfig, inherited: Sequence[str] = ()
 ) -> list[str]:
-    """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the label.
+    """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the labels.
 
     The column of `data.split_by_group` is left out too, because what a model learns about one group
     does not apply to the held-out groups. It stays if the user names it, or if it is among
@@ -86,12 +101,14 @@ def choose_features(
     if config.columns is not None:
         names = _find_columns(data, config.columns, "data.columns")
     dropped = set(_find_columns(data, config.drop, "data.drop"))
-    if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
-        raise DataError(f"{data.name}: data.drop includes the label column {label!r}")
+    for label in labels:
+        if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
+            raise DataError(f"{data.name}: data.drop includes the label column {label!r}")
+    dropped.update(labels)
     if config.split_by_group is not None and config.columns is None:
         named = {*inherited, *(name for step in config.pipeline for name in step.columns or ())}
         dropped |= {find_column(data, config.split_by_group, "data.split_by_group")} - named
-    chosen = [name for name in dict.fromkeys(names) if name != label and name not in dropped]
+    chosen = [name for name in dict.fromkeys(names) if name not in dropped]
     if not chosen:
         raise DataError(
             f"{data.name}: found only one column: check data.delimiter"
@@ -102,9 +119,9 @@ def choose_features(
 
 
 def match_columns(
-    data: TabularData, known: TabularSchema, label: str | int | None = None
-) -> tuple[list[str], str | None]:
-    """Find a model's input columns and the label column in tabular data.
+    data: TabularData, known: TabularSchema, label: LabelColumns | None = None
+) -> tuple[list[str], tuple[str, ...]]:
+    """Find a model's input columns and the label columns in tabular data.
 
     Columns are matched by name, and the columns that the model does not know are listed for the user.
     If the model or the data has no column names, they are matched by their position in the training
@@ -113,10 +130,10 @@ def match_columns(
     Args:
         data: The rows and their column names.
         known: The schema of the data that the model was trained on.
-        label: The label column, if it is not where it was in training.
+        label: The label columns, if they are not where they were in training.
 
     Returns:
-        The data's name for each of ``known.columns``, and its label column, or None if it has none.
+        The data's name for each of ``known.columns``, and its label columns, if it has them all.
 
     Raises:
         DataError: A column is missing, or a file without a header has the wrong number of columns.
@@ -137,11 +154,11 @@ def match_columns(
             f"{data.name}: missing columns that the model was trained on: {list_names(missing)} "
             f"(found {list_names(data.names)}){advice}"
         )
-    found = known.label if label is None else find_column(data, label, "--label")
-    familiar = {*known.names, found}
+    found = known.labels if label is None else find_labels(data, label, "--label")
+    familiar = {*known.names, *found}
     if others := [name for name in data.names if name not in familiar]:
         echo(f"{data.name}: ignoring columns not used in training: {list_names(others)}")
-    return expected, found if found in present and found not in expected else None
+    return expected, found if present.difference(expected).issuperset(found) else ()
 
 
 def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
@@ -159,34 +176,45 @@ def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
 
 
 def _match_positions(
-    data: TabularData, known: TabularSchema, label: str | int | None
-) -> tuple[list[str], str | None]:
+    data: TabularData, known: TabularSchema, label: LabelColumns | None
+) -> tuple[list[str], tuple[str, ...]]:
     expected = list(known.columns)
-    layout = [name for name in known.names if name != known.label]
+    layout = [name for name in known.names if name not in known.labels]
     if len(data.names) == len(expected) < len(layout):
         layout = expected
-    if len(data.names) not in (len(layout), len(layout) + 1):
+    if len(data.names) not in (len(layout), len(layout) + len(known.labels)):
         note = " (including those left out in training)" if len(layout) > len(expected) else ""
         listed = f": {list_names(layout)}" if known.named else ""
+        optional = (
+            f"{n} optional label columns"
+            if (n := len(known.labels)) > 1
+            else "an optional label column"
+        )
         raise DataError(
             f"{data.name}: has {pluralize(len(data.names), 'column')}, but the model expects "
-            f"{len(layout)}{note}, plus an optional label column{listed}"
+            f"{len(layout)}{note}, plus {optional}{listed}"
         )
-    found = None
+    found: tuple[str, ...] = ()
     if len(data.names) > len(layout):
-        found = data.names[known.names.index(known.label)]
-        found = found if label is None else find_column(data, label, "data.label")
-    by_name = dict(zip(layout, (name for name in data.names if name != found), strict=True))
+        if label is not None:
+            found = find_labels(data, label)
+        else:
+            found = tuple(data.names[known.names.index(name)] for name in known.labels)
+        if len(found) != len(known.labels):
+            raise DataError(
+                f"{data.name}: the model has {pluralize(len(known.labels), 'label column')}"
+            )
+    by_name = dict(zip(layout, (name for name in data.names if name not in found), strict=True))
     matched = [by_name[name] for name in expected]
     if known.named:
         echo(f"{data.name}: no column names; assuming the training order ({list_names(layout)})")
     elif len(matched) < len(layout):
         used = join_first(matched)
         echo(f"{data.name}: using columns {used} of {len(data.names)}, as in training")
-    elif data.named and found is not None:  # the extra column may instead be an ID in front
+    elif data.named and found:  # the extra column may instead be an ID in front
         echo(
             f"{data.name}: the model has no column names; taking {list_names(matched)} as its "
-            f"features and {found!r} as the label"
+            f"features and {list_names(found)} as the label"
         )
     return matched, found
 

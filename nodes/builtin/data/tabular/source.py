@@ -89,7 +89,7 @@ class TabularSource(Source):
 def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[Any, InputOptions]:
     """Convert in-memory input, such as a list of rows or a pair ``(x, y)``, to named columns.
 
-    The options are returned too. For a pair, their ``label`` names the column that holds ``y``.
+    The options are returned too. For a pair, their ``label`` names the columns that hold ``y``.
     """
     x, y = data if options.labeled and not is_frame(data) else (data, None)
     if isinstance(x, Mapping) and not known.named:
@@ -106,5 +106,5 @@ def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[A
             x = {**x, column: sparse_rows(column, rows)}
     if y is None:
         return x, options
-    frame, label = with_labels(x, y, known.label if known.named else "label")
+    frame, label = with_labels(x, y, known.labels if known.named else ("label",))
     return frame, replace(options, label=label)

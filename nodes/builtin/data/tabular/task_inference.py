@@ -1,4 +1,4 @@
-"""Infers from the data's label column whether it holds classes or a regression target."""
+"""Infers from the data's label columns whether they hold classes or regression targets."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.config import DataConfig, LabelColumns, Task
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, infer_column
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.builtin.data.readers.tabular import cells
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.labels import is_binary
 from nodes.builtin.data.tabular.opening import open_split
-from nodes.builtin.data.tabular.selection import describe_column, find_column
+from nodes.builtin.data.tabular.selection import describe_column, find_labels, list_names
 from nodes.errors import DataError
 from paramserver.base import Doubles
+
+ENOUGH_DISTINCT = 1024
+"""The number of distinct values per batch that is enough to tell few classes from many."""
 
 
 @dataclass(frozen=True)
@@ -30,11 +34,13 @@ class LabelSummary:
             the file has no header.
         description: The column's name in messages, either "column 'name'" or "column N".
         numbers: Its distinct values if they are numbers, else None.
+        task: The task that several columns or a column of lists imply; None for a single value per row.
     """
 
-    key: str | int
+    key: LabelColumns
     description: str
     numbers: list[float] | None
+    task: Task | None = None
 
 
 def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
@@ -53,10 +59,16 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     """
     assert config.path is not None
     source = open_split(config, config.path, ReadOptions(config))
-    label = find_column(source, config.label, "data.label")
-    key, description = label if source.named else int(label), describe_column(source, label)
-    with source.parse([label], any_type=True, head=True) as head:
-        column = pa.concat_arrays([batch[label] for batch in head.batches()])
+    label, *_ = labels = find_labels(source, config.label)
+    key, *_ = keys = labels if source.named else tuple(map(int, labels))
+    description = describe_column(source, label)
+    with source.parse(labels, any_type=True, head=True) as head:
+        column, *_ = columns = [pa.concat_arrays([b[n] for b in head.batches()]) for n in labels]
+        if len(labels) > 1:
+            task: Task = "multilabel" if all(map(is_binary, columns)) else "regression"
+            return LabelSummary(keys, f"columns {list_names(labels)}", None, task)
+        if pa.types.is_list(column.type):
+            return LabelSummary(key, description, None, _task_of_lists(column))
         numbers = _to_numbers(column)
         if numbers is None and strict and _is_nearly_numbers(column):
             try:
@@ -72,15 +84,23 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     if numbers is not None and _is_sorted_classes(numbers):
         with source.parse([label], any_type=True) as data:
             numbers = _to_numbers(
-                pa.concat_arrays([_some_distinct(b[label]) for b in data.batches()])
+                pa.concat_arrays([pc.unique(b[label])[:ENOUGH_DISTINCT] for b in data.batches()])
             )
     return LabelSummary(key, description, None if numbers is None else np.unique(numbers).tolist())
 
 
+def _task_of_lists(column: pa.Array) -> Task:
+    """Return "regression" for lists of targets, and "multilabel" for lists of classes or of 0 and 1."""
+    numbers = _to_numbers(pc.list_flatten(column))
+    if numbers is None or pa.types.is_string(column.type.value_type) or is_binary(column):
+        return "multilabel"
+    ragged = pc.count_distinct(pc.list_value_length(column)).as_py() > 1
+    return "multilabel" if ragged and (numbers == np.floor(numbers)).all() else "regression"
+
+
 def _to_numbers(column: pa.Array) -> Doubles | None:
     """Return the labels that are present if all of them are numbers, and otherwise None."""
-    values = pc.list_flatten(column) if pa.types.is_list(column.type) else column
-    values = cells.to_native(values) if pa.types.is_string(values.type) else values
+    values = cells.to_native(column) if pa.types.is_string(column.type) else column
     if values is None or values.type not in (pa.int64(), pa.float64(), pa.null()):
         return None
     numbers = cells.to_doubles(values)
@@ -97,8 +117,3 @@ def _is_sorted_classes(values: Doubles) -> bool:
     """Return True if a column has few values, each in one run of consecutive rows."""
     runs = np.count_nonzero(values[1:] != values[:-1]) + 1
     return bool(runs <= FEW_VALUES and runs == len(np.unique(values)))
-
-
-def _some_distinct(column: pa.Array) -> pa.Array:
-    """Return up to 1,024 distinct values of a batch, which is enough to tell few classes from many."""
-    return pc.unique(pc.list_flatten(column) if pa.types.is_list(column.type) else column)[:1024]

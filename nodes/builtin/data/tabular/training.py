@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -46,7 +47,7 @@ from nodes.builtin.data.tabular.model_inputs import (
 )
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
-from nodes.builtin.data.tabular.selection import choose_features, find_column, find_split_column
+from nodes.builtin.data.tabular.selection import choose_features, find_labels, find_split_column
 from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
 from nodes.errors import DataError
 from nodes.run import FIT_SAMPLE_STREAM, Progress, random_words
@@ -71,18 +72,21 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
         with Progress(f"reading {name}") as progress:
             options = ReadOptions(config, scratch=scratch, progress=progress.update)
             source = open_split(config, config.path, options)
-            label = find_column(source, config.label, "data.label")
+            label_columns = find_labels(source, config.label)
             inherited = base.tabular.columns if base and base.tabular else ()
-            features = choose_features(source, label, config, inherited)
-            split_by = find_split_column(source, label, config)
-            columns = list(
-                dict.fromkeys([*features, label if split_by is None else split_by, label])
-            )
+            features = choose_features(source, label_columns, config, inherited)
+            split_by = find_split_column(source, label_columns, config)
+            columns = dict.fromkeys([*features, split_by, *label_columns])
             verbatim = verbatim_columns(config, features, base)
             text = text_columns(config.pipeline, features)
-            text += [label] if config.task == "classification" else []
-            data = stack.enter_context(source.parse(columns, text=text, exact=verbatim))
-            rows = _TrainingRows(name, data, features, split_by, verbatim, config, base)
+            if config.task == "classification":
+                _refuse_lists(source, label_columns[0], config)
+                text += label_columns
+            read = [column for column in columns if column is not None]
+            data = stack.enter_context(source.parse(read, text=text, exact=verbatim))
+            rows = _TrainingRows(
+                name, data, features, label_columns, split_by, verbatim, config, base
+            )
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline)
@@ -127,6 +131,17 @@ def verbatim_columns(
     return [*text_columns(config.pipeline, features), *texts, *formatted]
 
 
+def _refuse_lists(source: TabularData, label: str, config: DataConfig) -> None:
+    """Raise `DataError` if the label column of a classification has lists."""
+    typed = config.kind in ("jsonl", "parquet") and not config.sql
+    values = source.first_values(label) if typed else None
+    if values is not None and pa.types.is_list(plain_array(values).type):
+        raise DataError(
+            f'{source.name}: label column {label!r} has lists: set data.task to "multilabel", or to '
+            '"regression" for lists of targets'
+        )
+
+
 def _check_held_out_files(config: DataConfig, path: Path) -> None:
     """Raise `DataError` if the folder or pattern ``path`` also covers a held-out split's file."""
     for key in ("test_path", "validation_path"):
@@ -148,8 +163,9 @@ class _TrainingRows:
 
     Args:
         name: The dataset's name, for messages.
-        data: The feature columns and any column to split by, followed by the label column.
+        data: The feature columns, any column to split by, and the label columns.
         features: The feature columns.
+        label_columns: The label columns.
         split_by: The result of `find_split_column`.
         verbatim: The result of `verbatim_columns`.
         config: A recipe's `data` section.
@@ -161,29 +177,28 @@ class _TrainingRows:
         name: str,
         data: ParsedRows,
         features: list[str],
+        label_columns: tuple[str, ...],
         split_by: str | None,
         verbatim: list[str],
         config: DataConfig,
         base: Schema | None,
     ) -> None:
         self.name, self.data, self.config, self.base = name, data, config, base
-        self.features, label = features, data.schema.names[-1]
+        self.features = features
         sample = data.sample(SAMPLE_ROWS)
-        self.formats = infer_formats(sample, {*verbatim, label}, data.batches())
+        self.formats = infer_formats(sample, {*verbatim, *label_columns}, data.batches())
         self._split_column = (
             None if split_by is None else SplitColumn.infer(split_by, config, sample, self.formats)
         )
         del sample  # the passes below need the memory
-        encoder = (
-            _find_classes(data, label, config, base) if config.task == "classification" else None
-        )
-        outputs = len(encoder.names) if encoder else labels.count_targets(data, label)
-        self.target = Target(label, encoder, outputs)
-        self.counts = np.zeros(outputs if encoder else 1, np.int64)
+        classes = partial(_find_classes, data, label_columns[0], config, base)
+        self.target = Target.of(data, label_columns, config.task, classes)
+        self.stratified = config.task == "classification"
+        self.counts = np.zeros(self.target.outputs if self.stratified else 1, np.int64)
         reader = self._reader()
         for chunk in reader.chunks():
             _, y = reader.labels(chunk)
-            self.counts += np.bincount(y, minlength=outputs) if encoder else len(y)
+            self.counts += np.bincount(y, minlength=len(self.counts)) if self.stratified else len(y)
         if not self.counts.any():
             reader.finish()  # this raises an error that says why no row remains
         self.by_column: ColumnSplitter | None = None
@@ -251,18 +266,21 @@ class _TrainingRows:
             pipeline=pipeline.to_json(),
             columns=tuple(one.name for one in pipeline.inputs),
             names=source.names,
-            label=target.name,
+            labels=target.names,
             named=source.named,
             decimal_comma=source.decimal_comma,
             from_query=config.sql is not None,
             inherited=self.base is not None,
             images=pipeline.image_spans,
         )
+        names = target.encoder.names if target.encoder is not None else ()
+        if config.task == "multilabel" and source.named and len(target.names) > 1:
+            names = target.names
         return Schema(
             config.task,
             (pipeline.width,),
             target.outputs,
-            target.encoder.names if target.encoder is not None else (),
+            names,
             tabular=tabular,
             text_labels=self._stores_text(source),
             ids=pipeline.ids,
@@ -286,7 +304,7 @@ class _TrainingRows:
         encoder, typed = self.target.encoder, self.config.kind == "parquet" and not self.config.sql
         if not typed or encoder is None or not labels.only_numbers(encoder.names):
             return False
-        stored = source.first_values(self.target.name)
+        stored = source.first_values(self.target.names[0])
         return stored is not None and is_string(plain_array(stored).type)
 
     def _sample(self, rows: int) -> pa.Table:
@@ -294,8 +312,8 @@ class _TrainingRows:
         first = next(self.data.batches())
         # Numbers and dates count as 8 bytes, so that the sample is the same in every file format.
         parsed = {name for name, one in self.formats.items() if one.input.kind != "category"}
-        if self.target.encoder is None and pa.types.is_string(first[self.target.name].type):
-            parsed.add(self.target.name)
+        if self.target.encoder is None:
+            parsed.update(n for n in self.target.names if pa.types.is_string(first[n].type))
         sizes = (8 * len(first) if n in parsed else first[n].nbytes for n in first.schema.names)
         size = sample_size(len(first), sum(sizes), SAMPLE_ROWS)
         chosen = np.arange(min(rows, size))
@@ -324,7 +342,7 @@ class _TrainingRows:
             if isinstance(splitter, ColumnSplitter):
                 yield chunk, y, splitter.assign(splitter.column.read(chunk.batch))
             else:
-                classes = y.astype(np.int32, copy=False) if self.target.encoder else len(y)
+                classes = y.astype(np.int32, copy=False) if self.stratified else len(y)
                 yield chunk, y, splitter.assign(classes)
 
     def _split_keys(self) -> Iterator[tuple[Ints, Doubles]]:
@@ -373,7 +391,12 @@ def _find_classes(
     found = list(labels.count_labels(data, label, (batch[label] for batch in data.batches())))
     if labels.only_numbers(found):
         found = [text for text in found if not is_missing_token(text)]
-    if base is not None and base.tabular and base.tabular.label == label and config.classes is None:
+    if (
+        base is not None
+        and base.tabular
+        and base.tabular.labels == (label,)
+        and config.classes is None
+    ):
         known = LabelEncoder(base.labels)
         new = sorted(text for text in found if known.find(label_key(text)) is None)
         if len(new) < len(found):

@@ -77,6 +77,8 @@ class Predictor:
             description["columns"] = {one.name: one.kind for one in self._pipeline.inputs}
         else:
             description["shape"] = schema.shape
+        if schema.target_names:
+            description["targets"] = schema.target_names
         return description | ({"classes": self._classes} if self._classes else {})
 
     def predict(self, requests: Sequence[Rows]) -> list[Outcome]:
@@ -156,9 +158,12 @@ class Predictor:
 
     def _format(self, results: Predictions) -> list[dict[str, Any]]:
         rows, classes = results.tolist(), self._classes
+        if targets := self._trained.schema.target_names:
+            return [{"y": dict(zip(targets, row, strict=True))} for row in rows]
         if not classes:
             return [{"y": row if len(row) > 1 else row[0]} for row in rows]
+        key = "classes" if self._trained.schema.task == "multilabel" else "class"
+        name = self._trained.name_classes
         return [
-            {"class": classes[best], "probabilities": dict(zip(classes, row, strict=True))}
-            for best, row in zip(results.argmax(axis=1).tolist(), rows, strict=True)
+            {key: name(row), "probabilities": dict(zip(classes, row, strict=True))} for row in rows
         ]

@@ -10,7 +10,7 @@ import numpy as np
 from onnx import helper
 
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
-from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.inference.trained import THRESHOLD, TrainedModel
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Tensor
 from nodes.builtin.interop.onnx.layers import add_network
 from nodes.builtin.interop.onnx.preprocessing import (
@@ -56,6 +56,8 @@ def to_onnx(
         raise too_large
     g, schema, model = OnnxGraph(), trained.schema, trained.model
     metadata = {"class_names": json.dumps(schema.labels)} if schema.labels else {}
+    if schema.target_names:
+        metadata["target_names"] = json.dumps(schema.target_names)
     shape = schema.shape
     entries = None
     if not preprocessing:
@@ -83,7 +85,7 @@ def to_onnx(
         metadata["image"] = schema.image.model_dump_json()
     outputs = add_network(g, model, trained.weights, x, shape, entries, trained.rows)
     g.scope = "outputs"
-    (_add_classes if schema.task == "classification" else _add_values)(g, trained, outputs)
+    (_add_values if schema.task == "regression" else _add_classes)(g, trained, outputs)
     if g.size > MAX_FILE_BYTES:  # with the vocabularies
         raise too_large
     name = str(trained.recipe.get("name", "model"))
@@ -94,6 +96,12 @@ def to_onnx(
 
 def _add_classes(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> None:
     (logits,), shape = outputs, trained.model.heads[0].source.shape
+    if trained.schema.task == "multilabel":
+        probabilities = g("Sigmoid", g("Flatten", logits))
+        g.output("probabilities", probabilities, np.float32, (trained.model.width,))
+        chosen = g("Greater", probabilities, np.array(THRESHOLD, np.float32))
+        g.output("labels", chosen, np.bool_, (trained.model.width,))
+        return
     g.output("probabilities", g("Softmax", logits, axis=-1), np.float32, shape)
     best = g("ArgMax", logits, axis=-1, keepdims=0)
     g.output("label", g("Gather", np.array(trained.class_names, object), best), object, shape[:-1])

@@ -233,7 +233,7 @@ def test_column_selection(tmp_path: Path, keys: dict[str, object], names: list[s
 def test_numeric_column_names(tmp_path: Path) -> None:
     text = "".join(f"{i / 7:.2f},{i * 3 % 5},{i % 2},{i / 3:.2f}\n" for i in range(20))
     data = load(tmp_path, f"2019,2020,2021,2022\n{text}", label=2021, drop=0, standardize=False)
-    assert (data.schema.tabular.label, data.features) == ("2021", 2)
+    assert (data.schema.tabular.labels, data.features) == (("2021",), 2)
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,21 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+from sklearn import metrics as reference
 
 import paramserver
+from nodes.builtin.data.analysis.tabular import analyze_tabular
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.inference.metrics_text import format_report
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.spark_outputs import SparkOutputs
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.cli.model import predict
+from nodes.cli.options import data_flags
+from nodes.errors import ModelError
+from paramserver.errors import UserError
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of
 from tests.unit.nodes.builtin.interop.test_onnx_export import run as run_onnx
@@ -120,3 +126,89 @@ def test_large_integers_stay_distinct_classes(
         write_rows(path, {"x": x, "code": y})
     model, _ = fit(path, steps=5)
     assert model.predict_classes(path).tolist() == y
+
+
+def test_several_label_columns_are_several_targets(
+    tmp_path: Path, rng: np.random.Generator
+) -> None:
+    x, noise = rng.normal(size=(2, ROWS))
+    columns = {"width": x + noise, "x": x, "height": 100 + 10 * (x + noise)}
+    path = write_rows(tmp_path / "parts.csv", columns)
+    model, metrics = fit(path, data__label=data_flags(None, ["height", "width"])["data.label"])
+    assert model.schema.tabular.columns == ("x",)
+    assert [target["name"] for target in metrics["targets"]] == ["height", "width"]
+    y, predictions = np.stack([columns["height"], columns["width"]], 1), model.predict(path)
+    assert 0.35 < (r2 := reference.r2_score(y, predictions)) < 0.65
+    by_name = pa.table({"width": columns["width"], "height": columns["height"]})
+    for data in (path, (pa.table({"x": x}), y), (pa.table({"x": x}), by_name)):
+        assert paramserver.evaluate(model, data, device="numpy")["r2"] == pytest.approx(r2)
+    assert predicted_rows(model, path)[0] == ["height", "width"]
+    height, width = predictions[0]
+    assert served(model, [{"x": x[0]}]) == [{"y": {"height": height, "width": width}}]
+    np.testing.assert_allclose(run_onnx(model, x)[0], predictions, atol=1e-4)
+    (outputs,) = SparkOutputs(model).predict(pa.record_batch({"x": x}), [])
+    assert outputs.field("prediction").to_pylist() == predictions.tolist()
+    analysis = analyze_tabular(task_of(path, data__label=["height", "width"]).recipe.data)
+    assert [column.use for column in analysis.columns] == ["label", "feature", "label"]
+
+
+@pytest.mark.parametrize("form", ["names", "columns", "indicators", "array"])
+def test_multi_label_classification(tmp_path: Path, rng: np.random.Generator, form: str) -> None:
+    x = rng.normal(size=(ROWS, 2))
+    y, names = x + rng.normal(0, 0.3, x.shape) > 0.3, ["big", "old"]
+    columns, path, keys = {"a": x[:, 0], "b": x[:, 1]}, tmp_path / "tags.jsonl", {}
+    if form == "names":
+        write_rows(path, columns | {"tags": [np.array(names)[row].tolist() for row in y]})
+    elif form == "columns":
+        path = write_rows(tmp_path / "tags.csv", columns | {"big": y[:, 0], "old": 1 * y[:, 1]})
+        keys = {"data__label": names}
+    elif form == "indicators":
+        path, names = write_rows(path, columns | {"tags": 1 * y}), ["0", "1"]
+    else:
+        path, names = tmp_path / "tags.npz", ["0", "1"]
+        np.savez(path, x=x, y=y)
+    model, tested = fit(path, **keys)
+    assert (model.schema.task, list(model.class_names)) == ("multilabel", names)
+    assert tested["micro"]["f1"] > 0.75
+    probabilities, chosen = model.predict(path), model.predict_classes(path)
+    metrics = paramserver.evaluate(model, path, device="numpy")
+    assert "Hamming loss" in format_report(metrics)
+    for found, expected in [
+        (metrics["loss"], reference.log_loss(y.ravel(), probabilities.ravel())),
+        (metrics["subset_accuracy"], reference.accuracy_score(y, chosen)),
+        (metrics["hamming_loss"], reference.hamming_loss(y, chosen)),
+        (metrics["micro"]["f1"], reference.f1_score(y, chosen, average="micro")),
+        (metrics["macro"]["f1"], reference.f1_score(y, chosen, average="macro")),
+        (metrics["roc_auc"], reference.roc_auc_score(y, probabilities)),
+    ]:
+        assert found == pytest.approx(expected, abs=1e-4)
+    listed = [np.array(names)[row].tolist() for row in chosen]
+    assert [json.loads(row[0]) for row in predicted_rows(model, path)[1:]] == listed
+    assert [row["classes"] for row in served(model, x.tolist())] == listed
+    exported = run_onnx(model, x.astype("f4") if form == "array" else columns)
+    np.testing.assert_allclose(exported[0], probabilities, atol=1e-4)
+    np.testing.assert_array_equal(exported[1], chosen)
+    if form != "array":
+        analysis = analyze_tabular(task_of(path, **keys).recipe.data)
+        assert (analysis.task, analysis.warnings) == ("multilabel", [])
+        with pytest.raises(ModelError, match="multi-label"):
+            SparkOutputs(model)
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"data.label": ["a", "a"]}, "twice"),
+        ({"data.label": ["a", "b"], "data.task": "classification"}, "one label column"),
+        ({"data.label": ["a", "b"], "data.task": "multilabel"}, "needs 0 or 1"),
+        ({"data.label": "a", "data.task": "multilabel"}, "has no lists"),
+        ({"data.task": "classification"}, "multilabel"),
+        ({"train.class_weights": "balanced"}, "one class per row"),
+    ],
+)
+def test_labels_that_do_not_suit_the_task_are_refused(
+    tmp_path: Path, keys: dict[str, Any], message: str
+) -> None:
+    columns = {"x": range(30), "a": [0, 1] * 15, "b": [0, 1, 2] * 10, "tags": [["p"], ["q"]] * 15}
+    with pytest.raises(UserError, match=message):
+        task_of(write_rows(tmp_path / "rows.jsonl", columns), **keys)

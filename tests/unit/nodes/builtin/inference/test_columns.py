@@ -54,7 +54,7 @@ def test_columns_are_matched_by_name_in_any_order(
     np.testing.assert_array_equal(predict(model, tmp_path, text(more)), expected)
     assert "ignoring columns not used in training: 'id', 'note'" in capsys.readouterr().err
     columns = list(model.schema.tabular.columns)
-    assert (columns, model.schema.tabular.label) == (["a", "b", "size", "new"], "colour")
+    assert (columns, model.schema.tabular.labels) == (["a", "b", "size", "new"], ("colour",))
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_invalid_pipeline_is_rejected_on_load(model: TrainedModel) -> None:
         ({"pipeline": "{}"}, "corrupt: invalid pipeline"),
         ({"pipeline": table["pipeline"].replace('"XL"', '"XL","XXL"')}, "its pipeline makes"),
         ({"columns": table["columns"][1:]}, "does not read the data's columns"),
-        ({"label": "other"}, "must list the label"),
+        ({"labels": ["other"]}, "must list each label"),
     ):
         edit_metadata(model.path, tabular=table | edits)
         with pytest.raises(ModelError, match=message):

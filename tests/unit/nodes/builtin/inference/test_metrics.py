@@ -128,6 +128,7 @@ def test_regression_metrics_match_scikit_learn(rng: np.random.Generator) -> None
         pair = targets[:, target], outputs[:, target]
         assert entry == pytest.approx(
             {
+                "name": str(target),
                 "mse": mean_squared_error(*pair),
                 "mae": mean_absolute_error(*pair),
                 "r2": r2_score(*pair),

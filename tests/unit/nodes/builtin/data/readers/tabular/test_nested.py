@@ -53,7 +53,7 @@ def test_a_nested_duration_keeps_its_unit(tmp_path: Path) -> None:
 def test_an_object_stands_for_its_fields() -> None:
     table = open_frame(pd.DataFrame(ROWS), ReadOptions())
     config = DataConfig(path=Path("t.csv"), columns=["user"], drop=["user.geo", "y"])
-    assert choose_features(table, "y.ok", config) == ["user.age"]
+    assert choose_features(table, ["y.ok"], config) == ["user.age"]
 
 
 def test_a_dict_in_a_dict_of_columns_is_one_object_and_never_its_keys() -> None:
