@@ -1,7 +1,6 @@
 """Entry points that select a device and open an engine or an optimizer backend on it."""
 
-from paramserver_kernels.device.discovery import numpy_device
-from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.device.selection import select_cpu, select_device
 from paramserver_kernels.engine.interface import (
     Engine,
     OptimizerBackend,
@@ -62,16 +61,16 @@ def open_optimizer_device(select: str = "auto", target: str | None = None) -> Op
         target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
 
     Returns:
-        The selected device if it is a CPU device, otherwise the NumPy engine.
+        The device that `select_cpu` picks: a CPU device, also beside a GPU, or else the NumPy engine.
 
     Raises:
         DeviceError: No matching device works.
     """
-    info = select_device(select, target)
+    info = select_cpu(select, target)
     if info.type == "cpu":
         from paramserver_kernels.opencl.optimizer import OptimizerDevice
 
         return OptimizerDevice(info)
     from paramserver_kernels.reference.engine import NumpyEngine
 
-    return NumpyEngine(numpy_device())
+    return NumpyEngine(info)

@@ -67,6 +67,22 @@ def select_device(
     raise DeviceError(_no_device_message(select, failed))
 
 
+def select_cpu(select: str = "auto", target: str | None = None) -> DeviceInfo:
+    """Return the device that computes in host memory beside the one that `select` picks.
+
+    That is the selected device itself if it is a CPU device or NumPy. Otherwise it is the best working
+    CPU device, or NumPy if there is none. The arguments and errors are as in `select_device`.
+    """
+    info = select_device(select, target)
+    return info if info.is_host else next(iter(working_devices("cpu", target)), numpy_device())
+
+
+def working_devices(kind: str, target: str | None = None) -> list[DeviceInfo]:
+    """Return the devices of one type that pass their probe, best first. Call `check_drivers` first."""
+    working, _ = _probe_all(_matching(devices(target), kind), lambda _: None)
+    return [replace(info, width=result.width) for info, result in working]
+
+
 def select_gpus(
     select: str = "auto", target: str | None = None, on_progress: ProgressCallback = lambda _: None
 ) -> list[DeviceInfo]:

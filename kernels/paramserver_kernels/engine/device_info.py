@@ -45,6 +45,11 @@ class DeviceInfo:
         return f"{self.index}: {self.name} ({self.type}, {self.software}, {units}, {memory})"
 
     @property
+    def is_host(self) -> bool:
+        """True if the device computes on the host's processor, as CPU devices and NumPy do."""
+        return self.type in ("cpu", "numpy")
+
+    @property
     def software(self) -> str:
         """The platform name, driver version and target CPU, e.g. "PoCL 3.0 for x86-64-v3"."""
         name = SHORT_NAMES.get(self.platform, self.platform)

@@ -27,8 +27,8 @@ from paramserver.training import (
     MicrobatchInfo,
     Transfers,
 )
-from paramserver_kernels.codec import REFERENCE, CodecRunner
-from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.codec import CodecRunner
+from paramserver_kernels.device.selection import select_cpu, select_device
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update, state_count
 
@@ -110,14 +110,14 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
     scale = spec.table.size / len(values)
     tables = {t.compression.codec: t for v in variants.usable if (t := v.spec.table).compression}
     info = select_device(config.select, config.target_cpu)
-    runner = CodecRunner(info) if info.type == "cpu" else REFERENCE  # as on a shard
+    runner = CodecRunner(select_cpu(config.select, config.target_cpu))  # as on a shard
     return backend.device, Timings(
         gradients=tuple(gradients),
         local_overhead=overhead,
         update=scale * _time_update(spec, values, config.select, config.target_cpu),
         add=scale * _time(partial(np.add, values, weights[: len(values)], out=out[: len(values)])),
         codecs={name: _time_codec(table, runner, values, scale) for name, table in tables.items()},
-        contention=1 / len(os.sched_getaffinity(0)) if info.type in ("cpu", "numpy") else 0.0,
+        contention=1 / len(os.sched_getaffinity(0)) if info.is_host else 0.0,
         overlap=1 - max(segments.sizes, default=spec.table.size) / spec.table.size,
     )
 

@@ -9,7 +9,7 @@ from paramserver_kernels.device.probe import ProbeResult
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.errors import DeviceError
-from paramserver_kernels.factory import open_engine
+from paramserver_kernels.factory import open_engine, open_optimizer_device
 
 
 def info(
@@ -89,6 +89,24 @@ def test_failing_device_is_skipped_and_reported(three: Machine) -> None:
     assert three.select_device("auto") == CPU
     (line,) = three.messages
     assert line == f"skipping device {GPU}, which failed its self-test: {BAD.reason}"
+
+
+@pytest.mark.parametrize("select", ["auto", "all", "gpu", "1", "card", "cpu"])
+def test_shards_use_the_cpu_device_beside_any_other(
+    three: Machine, monkeypatch: pytest.MonkeyPatch, select: str
+) -> None:
+    monkeypatch.setattr("paramserver_kernels.opencl.optimizer.OptimizerDevice", lambda info: info)
+    opened: object = open_optimizer_device(select)
+    assert opened == CPU
+    assert selection.select_cpu(select).width == GOOD.width
+
+
+def test_shards_use_numpy_if_it_is_selected_or_no_cpu_device_works(three: Machine) -> None:
+    assert open_optimizer_device("numpy").info.type == "numpy"
+    three.probes[CPU] = BAD
+    assert open_optimizer_device("auto").info.type == "numpy"
+    with pytest.raises(DeviceError):
+        open_optimizer_device("cpu")
 
 
 def test_error_lists_every_failure_in_one_line(three: Machine) -> None:
