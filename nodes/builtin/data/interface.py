@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.schema import Schema
+
+if TYPE_CHECKING:  # it imports Arrow
+    from nodes.builtin.data.pipeline.values import ValueCounts
 
 
 @dataclass(frozen=True)
@@ -28,6 +31,8 @@ class InputOptions:
         labeled: Read the labels too: class indices, or targets in their original units. Without
             labels every row needs a result, so none is left out.
         observe: Called with each Arrow batch of a tabular model's columns, before preprocessing.
+        counts: Receives the counts of the unusual values in tabular data.
+        named_inputs: The `model.inputs` of a model without a pipeline, to be found among the columns.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -36,6 +41,8 @@ class InputOptions:
     known_ids: KnownIds | None = None
     labeled: bool = False
     observe: Callable[[Any], None] | None = None
+    counts: ValueCounts | None = None
+    named_inputs: Mapping[str, Sequence[int]] | None = None
 
 
 class ModelInputs(NamedTuple):

@@ -22,7 +22,9 @@ class TabularSchema:
         labels: The label columns, which are among `names`.
         named: False if the file had no header; `names` are then "0", "1", ….
         decimal_comma: True if numbers had a decimal comma, as in "1,5".
+        point_columns: Those of `columns` that had decimal points nevertheless.
         from_query: True if the data was the result of `data.sql`.
+        changed: Those of `columns` that the query gave other values under a raw column's name.
         inherited: True if the pipeline extends the pipeline of the base model that was fine-tuned.
         images: For each column of images, the index of its first feature and the shape of one image.
     """
@@ -33,7 +35,9 @@ class TabularSchema:
     labels: tuple[str, ...]
     named: bool = True
     decimal_comma: bool = False
+    point_columns: tuple[str, ...] = ()
     from_query: bool = False
+    changed: tuple[str, ...] = ()
     inherited: bool = False
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 

@@ -99,6 +99,9 @@ def _input_format(data: Any, schema: Schema, options: InputOptions) -> SourceFor
     if schema.tabular is not None:
         return "csv"
     if not isinstance(data, Path):
+        first = data[0] if isinstance(data, list | tuple) and data else data
+        if options.named_inputs and is_frame(first):  # also a list of dicts, or a pair (x, y)
+            return "csv"
         return "csv" if is_frame(data) and (options.labeled or options.sql is not None) else "npz"
     if schema.positions > 1:
         return "text"

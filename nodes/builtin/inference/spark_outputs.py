@@ -30,6 +30,7 @@ class SparkOutputs:
             raise ModelError(f"{model.path}: Spark needs a model of tabular data with column names")
         if model.schema.task == "multilabel":
             raise ModelError(f"{model.path}: Spark has no multi-label predictions: use predict()")
+        model.require_raw_columns()
         self._model, self._tabular = model, model.schema.tabular
 
     @cached_property

@@ -7,9 +7,10 @@ import json
 import shlex
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -26,7 +27,7 @@ from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_mod
 from nodes.builtin.models.forward import Forward, HostForward
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
-from paramserver.base import Doubles, Floats, pluralize
+from paramserver.base import Doubles, Floats, join_first, pluralize
 from paramserver.checkpoint import (
     MappedRows,
     ObjectUrl,
@@ -37,6 +38,9 @@ from paramserver.checkpoint import (
 from paramserver.config import expand_path, format_first_error
 from paramserver.errors import BadCheckpoint, NotReady, UserError
 
+if TYPE_CHECKING:  # it imports Arrow
+    from nodes.builtin.data.pipeline.values import ValueCounts
+
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | Mapping[str, Any] | DataFrame | str | Path
 """The inputs that `TrainedModel.predict` accepts."""
 
@@ -45,6 +49,8 @@ Predictions = Floats | Doubles
 
 THRESHOLD = 0.5
 """A multi-label model predicts the classes whose probability exceeds this."""
+
+RENAME_ADVICE = "train with a query that gives new names to the columns that it changes"
 
 READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
 """The keys of a stored recipe that apply to later files. `sql` must never be among them."""
@@ -242,7 +248,7 @@ class TrainedModel:
         batch.
 
         For a model trained on tabular data, columns are matched by name and extra ones are ignored.
-        Values that are imputed, clipped or not recognized are counted on stderr.
+        Values that are unlike those in training, such as unknown categories, are counted on stderr.
 
         Args:
             x: Raw features [rows, features], or [rows, *shape] with the example shape used in
@@ -251,7 +257,8 @@ class TrainedModel:
                 row, a list of such dicts, or a list of rows with the training data's columns in
                 order.
             sql: A query that derives the model's columns from the data, which the query reads under the
-                table name `data`. The query used in training is never run implicitly.
+                table name `data`. The query used in training is never run implicitly. If that query
+                changed a column under its own name, `sql` is required.
 
         Returns:
             float32 probabilities [rows, classes], or regression values [rows, targets] in the
@@ -314,12 +321,15 @@ class TrainedModel:
                 "`paramserver generate`, or predict() in Python"
             )
 
-    def compute_outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:
+    def compute_outputs(
+        self, x: Inputs, forward: Forward | None = None, counts: ValueCounts | None = None
+    ) -> Doubles:
         """Compute the logits, or the regression values in their original units.
 
         Args:
             x: Raw features, as for `predict`.
             forward: The forward pass to use; by default numpy on the host.
+            counts: Receives the counts of unusual values.
 
         Returns:
             float64 [rows, outputs]; for sequences, [rows, positions * outputs].
@@ -329,13 +339,20 @@ class TrainedModel:
             ModelError: An output overflows float32.
         """
         empty = np.empty((0, self.schema.outputs * self.schema.positions))
-        return np.concatenate([empty, *self.iter_outputs(x, forward)])
+        return np.concatenate([empty, *self.iter_outputs(x, forward, counts=counts)])
 
     def iter_outputs(
-        self, x: Inputs, forward: Forward | None = None, *, sql: str | None = None
+        self,
+        x: Inputs,
+        forward: Forward | None = None,
+        *,
+        sql: str | None = None,
+        counts: ValueCounts | None = None,
     ) -> Iterator[Doubles]:
         """Yield the model's raw outputs for the data ``x``, such as logits, one batch at a time."""
-        with open_inputs(x, self.schema, self.input_options(sql=sql)) as inputs:
+        with open_inputs(
+            x, self.schema, replace(self.input_options(sql=sql), counts=counts)
+        ) as inputs:
             for outputs, _ in self.run_batches(inputs, forward):
                 yield outputs
 
@@ -362,13 +379,27 @@ class TrainedModel:
             sql: A query to run over the data.
 
         Raises:
-            DataError: The recipe stored in the model file is corrupt.
+            DataError: The recipe stored in the model file is corrupt, or the model needs ``sql``.
         """
+        if sql is None:
+            self.require_raw_columns(
+                "pass that query with --sql, or --sql 'FROM data' if the data is its result"
+            )
         config = self._reading_config
         if header is not None:
             config = config.model_copy(update={"header": header})
         column = parse_labels(label) if label else None
-        return InputOptions(config, column, sql, self._known_ids if self.rows else None)
+        known_ids = self._known_ids if self.rows else None
+        named = self.model.config.inputs if self.schema.tabular is None else None
+        return InputOptions(config, column, sql, known_ids, named_inputs=named)
+
+    def require_raw_columns(self, advice: str = RENAME_ADVICE) -> None:
+        """Raise `DataError` if raw data could be mistaken for the result of the query in training."""
+        if self.schema.tabular is not None and (changed := self.schema.tabular.changed):
+            raise DataError(
+                f"{self.path}: was trained on a query (data.sql) that changes "
+                f"{join_first(list(map(repr, changed)))}, so raw values would be misread: {advice}"
+            )
 
     def _known_ids(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         known = np.zeros(len(ids), np.bool_)

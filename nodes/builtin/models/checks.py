@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from nodes.builtin.data import Dataset
+from nodes.builtin.data import Dataset, Schema
 from nodes.builtin.data.encoded import Features
 from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, DISTANCE_LOSSES, ModelConfig
@@ -82,6 +82,22 @@ def check_trainable(heads: Sequence[Head], plan: BackwardPlan) -> None:
     if not all(plan.requires_grad[head.source.vertex] for head in heads):
         raise ModelError(
             "model.layers: an output depends on no trainable layer: add or unfreeze one"
+        )
+
+
+def check_input_order(inputs: Sequence[str], schema: Schema) -> None:
+    """Raise ModelError if columns are named after the model's ``inputs``, but are in another order.
+
+    Each input is a range of the features, so it would get the column of another.
+    """
+    columns = schema.tabular.columns if schema.tabular is not None else ()
+    longest = sorted(inputs, key=len, reverse=True)
+    owners = (next((one for one in longest if name.startswith(one)), None) for name in columns)
+    order = [inputs.index(owner) for owner in owners if owner is not None]
+    if order != sorted(order):
+        raise ModelError(
+            f"model.inputs: are {', '.join(inputs)}, but the columns are in another order: list them "
+            "in that order in data.columns"
         )
 
 

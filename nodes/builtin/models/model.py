@@ -15,7 +15,13 @@ from nodes.builtin.data import Dataset
 from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.builders import build
-from nodes.builtin.models.checks import check_data, check_inputs, check_outputs, check_trainable
+from nodes.builtin.models.checks import (
+    check_data,
+    check_input_order,
+    check_inputs,
+    check_outputs,
+    check_trainable,
+)
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, TASK_LOSSES, Loss, ModelConfig
 from nodes.builtin.models.graph import (
     INPUT_NAME,
@@ -263,6 +269,7 @@ class Model:
         model = cls(config, schema.shape, schema.outputs, schema.positions, extras, ids=schema.ids)
         check_trainable(model.heads, model.backward_plan)
         check_data(model.vertices, model.heads, dataset)
+        check_input_order(list(config.inputs or ()), schema)
         return model
 
     def resolved(self) -> ModelConfig:

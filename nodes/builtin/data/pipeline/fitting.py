@@ -8,6 +8,7 @@ from typing import get_args
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from pydantic import ValidationError
 
 from nodes.builtin.data.pipeline import inference, sparse_choice
@@ -22,7 +23,13 @@ from nodes.builtin.data.pipeline.fitted import (
     advance,
     apply_operation,
 )
-from nodes.builtin.data.pipeline.inputs import Input, is_string, read_strings
+from nodes.builtin.data.pipeline.inputs import (
+    Input,
+    count_missing,
+    find_zones,
+    is_string,
+    read_strings,
+)
 from nodes.builtin.data.pipeline.operations import (
     categories,
     images,
@@ -189,7 +196,7 @@ class _Fitter:
                 del self._unread[name]
                 return
             self._read_for(name, step)
-        kind = self.schema[name].kind
+        kind, source = self.schema[name].kind, self.schema[name].source
         output = (step.output or "{}").replace("{}", name)
         if (step.type, kind) in (("tfidf", "text"), ("tfidf", "category"), ("ids", "text")):
             self.add(Step("tokenize", name, output=output), name)
@@ -212,6 +219,8 @@ class _Fitter:
         else:
             apply_operation(operation, self._values, ValueCounts(strict=False))
         self._operations.append(operation)
+        if isinstance(operation, numbers.Impute):  # it reports the missing values itself
+            self.inputs[source] = self.inputs[source].model_copy(update={"complete": False})
 
     def needs_sparse(self, rows: int) -> bool:
         """Return True if the columns are better suited to a sparse model than to a dense one.
@@ -292,11 +301,16 @@ class _Fitter:
         is_number = pa.types.is_integer(stored) or pa.types.is_floating(stored)
         if is_number and source.kind in ("category", "id", "text"):
             source = source.model_copy(update={"numeric": True})
-        self.inputs[source.name] = source
+        array = self._sample[source.name]
+        value = self._values[source.name] = source.read(array, ValueCounts(strict=False))
+        seen: dict[str, object] = {}
+        if isinstance(value, Strings | np.ndarray):
+            seen["complete"] = not count_missing(value)
+        if source.kind == "date" and isinstance(value, np.ndarray):
+            zones = pc.unique(find_zones(array).filter(~np.isnan(value)))
+            seen["zones"] = tuple(sorted(zones.to_pylist()))
+        self.inputs[source.name] = source.model_copy(update=seen)
         self.schema[source.name] = Column(source.kind, source.name)
-        self._values[source.name] = source.read(
-            self._sample[source.name], ValueCounts(strict=False)
-        )
 
     def _read_inferred(self, name: str) -> None:
         inferred = self._unread[name]

@@ -50,6 +50,8 @@ class Input(Section):
         numeric: True if the categories or ids were numbers in training, so that "02134" and 2134 are
             the same value.
         invalid: Whether a cell of another type is an error or counts as missing.
+        complete: True if training had no missing value, and no step would report one.
+        zones: The time zones of the dates in training, as `find_zones` names them.
     """
 
     name: str
@@ -60,6 +62,8 @@ class Input(Section):
     path: Annotated[str, Field(max_length=4096)] = "{}"
     numeric: bool = False
     invalid: Literal["error", "missing"] = "error"
+    complete: bool = False
+    zones: tuple[str, ...] = ()
 
     @property
     def is_plain_number(self) -> bool:
@@ -73,7 +77,12 @@ class Input(Section):
             CellError: Cells are not of this type, and ``report`` is strict.
             DataError: The column's Arrow type cannot hold such values.
         """
-        array = plain_array(array)
+        value = self._read(plain_array(array), report)
+        if self.complete:
+            report.count("missing", self.name, count_missing(value))
+        return value
+
+    def _read(self, array: pa.Array, report: ValueCounts) -> Value:
         try:
             if self.numeric and is_string(array.type):
                 array = self._read_codes(array, report)
@@ -159,7 +168,9 @@ class Input(Section):
             numbers = cells.cast_numbers(array, integers=False)  # much faster than what follows
             array = array if numbers is None else numbers
         if is_string(array.type):
-            strings = read_strings(array)
+            strings = Strings.encode(
+                cells.strip(array)
+            )  # `read_strings` would turn "8.000" into "8"
             parsed = cells.parse_numbers(strings.dictionary, self.decimal, self.unit)
             values = self._expand(parsed, strings, "a number", report)
         elif pa.types.is_duration(array.type):
@@ -173,13 +184,29 @@ class Input(Section):
 
     def _read_dates(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_moment(array.type):
-            return cells.to_seconds(array)
+            return self._check_zones(array, cells.to_seconds(array), report)
         strings = read_strings(array)
         try:
             parsed = cells.to_seconds(cells.parse_dates(strings.dictionary, self.format))
         except duckdb.Error:
             raise DataError(f"column {self.name!r}: invalid date format {self.format!r}") from None
-        return self._expand(parsed, strings, f"a date of the form {self.format}", report)
+        seconds = self._expand(parsed, strings, f"a date of the form {self.format}", report)
+        return self._check_zones(array, seconds, report)
+
+    def _check_zones(self, dates: pa.Array, seconds: Doubles, report: ValueCounts) -> Doubles:
+        """Count the ``dates`` in a time zone that training did not have, and return ``seconds``.
+
+        Their hour and weekday in UTC may stand for another local time than they did in training.
+        """
+        if self.zones:
+            zones = find_zones(dates)
+            known = pc.is_in(zones, pa.array([*self.zones, *[cells.ANY_ZONE] * any(self.zones)]))
+            if cells.ANY_ZONE in self.zones:
+                known = pc.or_(known, pc.not_equal(zones, ""))
+            if (other := ~cells.to_mask(known) & ~np.isnan(seconds)).any():
+                example = quote(dates.slice(other.argmax(), 1).cast(pa.string())[0].as_py())
+                report.count("time zone", self.name, int(other.sum()), example)
+        return seconds
 
     def _expand(
         self, parsed: Doubles, strings: Strings, expected: str, report: ValueCounts
@@ -203,7 +230,7 @@ class Input(Section):
             report.reject(self.name, np.flatnonzero(bad), f"is {cell}, not {expected}")
 
     def _read_entries(self, array: pa.Array, report: ValueCounts) -> Ragged:
-        if self.kind == "list":
+        if self.kind == "list" or array.null_count == len(array):
             lengths, items = _flatten(array)
             entries = Ragged(offsets(lengths), positions(lengths), cells.to_doubles(items))
         else:
@@ -222,6 +249,20 @@ class Input(Section):
             report.reject(self.name, np.unique(entries.rows[huge]), problem)
             return Ragged(entries.indptr, entries.indices, np.where(huge, np.nan, entries.values))
         return entries
+
+
+def find_zones(dates: pa.Array) -> pa.Array:
+    """Return the time zone of each cell in a column of dates; see `cells.time_zones`."""
+    if is_string(dates.type):
+        return cells.time_zones(pc.utf8_trim_whitespace(dates.cast(pa.string())))
+    return pa.repeat(cells.ANY_ZONE if getattr(dates.type, "tz", None) else "", len(dates))
+
+
+def count_missing(value: Value) -> int:
+    """Return the number of missing numbers, dates or strings in a column."""
+    if isinstance(value, Strings):
+        return int(value.missing.sum()) if value.dictionary.null_count else 0
+    return int(np.isnan(value).sum()) if isinstance(value, np.ndarray) else 0
 
 
 def _lost_digits(cell: object) -> str:
@@ -287,7 +328,7 @@ def read_strings(array: pa.Array) -> Strings:
 
 def _flatten(array: pa.Array) -> tuple[np.typing.NDArray[np.int64], pa.Array]:
     """Return the length of each list, 0 if it is null, and the concatenated items."""
-    if pa.types.is_null(array.type):
+    if array.null_count == len(array):  # such a column may have any type
         return np.zeros(len(array), np.int64), pa.array([], pa.float64())
     lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
     return lengths, plain_array(pc.list_flatten(array))

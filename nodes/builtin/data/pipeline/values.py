@@ -203,13 +203,18 @@ class UnusableImages(CellError):
         self.problems = problems
 
 
-Event = Literal["imputed", "unseen", "unknown ids", "outside", "invalid"]
+Event = Literal[
+    "imputed", "missing", "unseen", "rare", "unknown ids", "outside", "time zone", "invalid"
+]
 
 _EVENTS: dict[Event, str] = {
     "imputed": "imputed missing values",
+    "missing": "missing values, of which training had none,",
     "unseen": "categories not seen in training",
+    "rare": "categories that were rare or absent in training",
     "unknown ids": "ids unknown to the model",
     "outside": "clipped values far outside the training range",
+    "time zone": "times in another time zone than in training (no offset means UTC)",
     "invalid": "invalid values treated as missing",
 }
 MAX_LISTED_COLUMNS = 5
@@ -238,6 +243,16 @@ class ValueCounts:
             if example is not None:
                 self.examples.setdefault((event, column), example)
 
+    def add(self, other: ValueCounts) -> None:
+        """Add the counts of ``other``."""
+        for event in other.counts:
+            for column, rows in other.by_column(event).items():
+                self.count(event, column, rows, other.examples.get((event, column)))
+
+    def by_column(self, event: Event) -> dict[str, int]:
+        """Return the number of rows of each column in which ``event`` happened."""
+        return _merge_date_parts(self.counts[event]) if event == "imputed" else self.counts[event]
+
     def reject(self, column: str, rows: Ints, problem: str) -> None:
         """Report invalid cells in a column: raise `CellError` if `strict`, and otherwise count them.
 
@@ -250,9 +265,8 @@ class ValueCounts:
     def lines(self) -> list[str]:
         """Return one line for each kind of event that occurred, most affected columns first."""
         lines = []
-        for event, by_column in self.counts.items():
-            counts = _merge_date_parts(by_column) if event == "imputed" else by_column
-            parts = []
+        for event in self.counts:
+            counts, parts = self.by_column(event), []
             for column in sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_COLUMNS]:
                 example = self.examples.get((event, column))
                 such_as = f", such as {example}" if example is not None else ""

@@ -49,14 +49,8 @@ def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     """
     if known.named and hasattr(rows, "iloc") and known.columns[0] in rows.index:
         rows = [dict(rows)]
-    if (
-        known.named
-        and isinstance(rows, list)
-        and rows
-        and all(isinstance(r, Mapping) for r in rows)
-    ):
-        keys = dict.fromkeys(key for row in rows for key in row)
-        return {key: [row.get(key) for row in rows] for key in keys}
+    if known.named and isinstance(rows, list) and (by_name := dicts_to_columns(rows)):
+        return by_name
     if not isinstance(rows, list | tuple):
         rows = np.asarray(rows)
     used = list(known.columns)
@@ -78,6 +72,14 @@ def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
             )
     columns = rows.T if isinstance(rows, np.ndarray) else map(list, zip(*rows, strict=True))
     return dict(zip(names, columns, strict=True))
+
+
+def dicts_to_columns(rows: Sequence[Any]) -> dict[str, object]:
+    """Transpose rows that are all dicts, in which an absent key is a missing value; else return {}."""
+    if not all(isinstance(row, Mapping) for row in rows):
+        return {}
+    keys = dict.fromkeys(key for row in rows for key in row)
+    return {key: [row.get(key) for row in rows] for key in keys}
 
 
 def to_arrow(data: object, name: str = "data") -> pa.Table:

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import lru_cache
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
+from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.interface import InputOptions, ModelInputs
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
-from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.inputs import Input, is_list
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
-from nodes.builtin.data.tabular.selection import match_columns
+from nodes.builtin.data.tabular.selection import find_inputs, has_names, match_columns
 from nodes.errors import DataError
+from paramserver.base import Doubles, pluralize
 
 
 @lru_cache(maxsize=8)
@@ -51,6 +55,17 @@ def pipeline_encoder(
     return encode
 
 
+def reading_as_trained(known: TabularSchema | None, config: DataConfig) -> ReadOptions:
+    """Return the options with which other data is parsed like a model's training data, ``known``."""
+    if known is None:
+        return ReadOptions(config)
+    if config.decimal is None and known.decimal_comma:  # a short file may not show it
+        config = config.model_copy(update={"decimal": ","})
+    decimals = dict.fromkeys(known.point_columns, ".")
+    decimals |= {one.name: "," for one in load_pipeline(known).inputs if one.decimal == ","}
+    return ReadOptions(config, known.columns if known.named else (), decimals=decimals)
+
+
 @contextlib.contextmanager
 def read_as_trained(
     source: TabularData, schema: Schema, options: InputOptions, paths: ImagePaths
@@ -69,16 +84,22 @@ def read_as_trained(
     Raises:
         DataError: A column is missing, or a value is invalid.
     """
-    known = schema.tabular or _unnamed_numbers(schema.features)
+    widths = {}
+    if options.named_inputs and has_names(source):
+        widths = find_inputs(source.name, source.names, options.named_inputs)
+    known = schema.tabular or _array_columns(source, list(widths), schema.features)
     names, found = match_columns(source, known, options.label)
     if options.labeled and not found:
         absent = [name for name in known.labels if name not in source.names]
-        name = f" {absent[0]!r}" if absent and known.named and options.label is None else ""
+        name = f" {absent[0]!r}" if any(absent) and known.named and options.label is None else ""
         raise DataError(f"{source.name}: has no label column{name}, which evaluation requires")
     labels = found if options.labeled else ()
     if schema.tabular is None:  # errors then show the names that the data has
-        inputs, trained_names = [Input(name=name, kind="number") for name in names], names
-        width, encode = schema.features, _array_encoder(schema)
+        inputs, trained_names = (
+            [Input(name=n, kind="number") for n in names if n not in widths],
+            names,
+        )
+        width, encode = schema.features, _array_encoder(schema, widths)
     else:
         pipeline, trained_names = load_pipeline(known), list(known.columns)
         pairs = zip(pipeline.inputs, names, strict=True)
@@ -108,24 +129,38 @@ def read_as_trained(
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
             if (count := target.outputs) != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
-        yield ModelInputs(data.rows, chunks(RowReader(data, names, inputs, target, options.config)))
+        reader = RowReader(data, names, inputs, target, options.config, counts=options.counts)
+        yield ModelInputs(data.rows, chunks(reader))
 
 
-def _unnamed_numbers(features: int) -> TabularSchema:
-    """Return a schema for reading a headerless file as input to a model trained on arrays.
+def _array_columns(source: TabularData, columns: list[str], features: int) -> TabularSchema:
+    """Return a schema for reading tabular data as input to a model that was trained on arrays.
 
-    The first ``features`` columns are the features, and the last column is the label.
+    The features are ``columns``, or else the first ``features`` columns. The label is the last of
+    the other columns.
     """
-    names = tuple(map(str, range(features + 1)))
-    return TabularSchema("", names[:-1], names, names[-1:], named=False)
+    if not columns:
+        names = tuple(map(str, range(features + 1)))
+        return TabularSchema("", names[:-1], names, names[-1:], named=False)
+    label = ["", *(name for name in source.names if name not in columns)][-1]
+    return TabularSchema("", tuple(columns), (*columns, label), (label,))
 
 
-def _array_encoder(schema: Schema) -> Encode:
+def _array_encoder(schema: Schema, widths: Mapping[str, int]) -> Encode:
+    """Return the encoder of a model without a pipeline; ``widths`` is the result of `find_inputs`."""
     transform = schema.transform
 
+    def read(name: str, column: pa.Array, report: ValueCounts) -> Doubles:
+        width, lengths = widths.get(name, 1), np.ones(len(column))
+        if name in widths and is_list(column.type):
+            lengths, column = pc.list_value_length(column).fill_null(0).to_numpy(), column.flatten()
+        if len(wrong := np.flatnonzero(lengths != width)):
+            raise CellError(name, wrong, f"does not have {pluralize(width, 'number')}")
+        return np.reshape(Input(name=name, kind="number").read(column, report), (-1, width))  # type: ignore[arg-type]
+
     def encode(batch: pa.RecordBatch, report: ValueCounts) -> Encoded:
-        names = batch.schema.names
-        x = np.stack([Input(name=n, kind="number").read(batch[n], report) for n in names], axis=1)  # type: ignore[misc]
+        x = np.hstack([read(name, batch[name], report) for name in batch.schema.names])
+        names = [name for name in batch.schema.names for _ in range(widths.get(name, 1))]
         for index in np.flatnonzero(np.isnan(x).any(axis=0)):
             missing = np.flatnonzero(np.isnan(x[:, index]))
             if transform.mean is None:

@@ -46,7 +46,7 @@ def open_frame(
     Raises:
         DataError: ``data`` is not a data frame, or the query is invalid.
     """
-    rows = TabularData(Frame(data, name, flatten=sql is None), options)
+    rows = TabularData(Frame(data, name, flatten=sql is None, options=options), options)
     return rows if sql is None else _query(rows, sql, Path(), options)
 
 
@@ -60,7 +60,8 @@ def _query(rows: TabularData, sql: str, directory: Path, options: ReadOptions) -
         beside = directory / name
         return open_files(beside if exists(beside) else Path(name), others)
 
-    return TabularData(Query(sql, rows, open_file, options), options)
+    converted = replace(options, config=options.config.model_copy(update={"decimal": None}))
+    return TabularData(Query(sql, rows, open_file, options), converted)
 
 
 def open_split(config: DataConfig, path: Path, options: ReadOptions) -> TabularData:

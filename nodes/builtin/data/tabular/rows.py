@@ -124,6 +124,7 @@ class RowReader:
             left out.
         config: A recipe's `data` section, which supplies `missing` and `on_error`.
         split_column: The column by which the rows are split, which every row needs like its label.
+        counts: Receives the counts of unusual values.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class RowReader:
         target: Target | None,
         config: DataConfig,
         split_column: SplitColumn | None = None,
+        counts: ValueCounts | None = None,
     ) -> None:
         self._split_column = split_column
         self._data, self._features, self._target = data, features, target
@@ -144,7 +146,7 @@ class RowReader:
         }
         self._missing = config.missing if target is not None else "impute"
         self._skip = config.on_error == "skip" and target is not None
-        self._report = ValueCounts()
+        self.counts = counts or ValueCounts()
         self._bad_files: list[tuple[str, str]] = []
         self._bad_count = 0
         self._reasons: Counter[str] = Counter()
@@ -191,9 +193,7 @@ class RowReader:
             return encode(batch, report), report
 
         valid, (encoded, report) = self._valid(chunk, attempt)
-        for event, counts in report.counts.items():
-            for column, rows in counts.items():
-                self._report.count(event, column, rows, report.examples.get((event, column)))
+        self.counts.add(report)
         return np.searchsorted(chunk.positions, valid.positions), encoded
 
     def finish(self) -> None:
@@ -212,7 +212,7 @@ class RowReader:
         ]
         if self.left_out == data.rows:
             raise DataError(f"{'; '.join(lines)}: no row remains")
-        for line in (*lines, *(f"{data.name}: {line}" for line in self._report.lines())):
+        for line in (*lines, *(f"{data.name}: {line}" for line in self.counts.lines())):
             echo(line)
 
     def _complete(self, chunk: Chunk) -> Chunk:

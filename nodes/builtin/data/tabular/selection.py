@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Sequence
+import math
+import re
+from collections.abc import Mapping, Sequence
 
 from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
@@ -143,8 +145,8 @@ def match_columns(
         return _match_positions(data, known, label)
     present = set(data.names)
     if missing := [name for name in expected if name not in present]:
-        if list(data.names) == [str(number) for number in range(len(data.names))]:
-            return _match_positions(data, known, label)  # pandas' default column names
+        if not has_names(data):
+            return _match_positions(data, known, label)
         advice = (
             "; the model was trained on the result of a query, which is never run implicitly: "
             "derive the columns with --sql"
@@ -159,6 +161,49 @@ def match_columns(
     if others := [name for name in data.names if name not in familiar]:
         echo(f"{data.name}: ignoring columns not used in training: {list_names(others)}")
     return expected, found if present.difference(expected).issuperset(found) else ()
+
+
+def has_names(data: TabularData) -> bool:
+    """Return False if the columns are only numbered, as pandas numbers them by default."""
+    return list(data.names) != [str(number) for number in range(len(data.names))]
+
+
+def find_inputs(
+    location: str, names: Sequence[str], inputs: Mapping[str, Sequence[int]]
+) -> dict[str, int]:
+    """Find the columns of a model's named inputs, such as those of a Keras model.
+
+    An input `user` is the column `user`, which has lists if the input has several values, or else one
+    column per value, such as `user_0` and `user_1`.
+
+    Args:
+        location: The data's name in messages to the user.
+        names: Its columns.
+        inputs: The shape of each input.
+
+    Returns:
+        The number of values in each column, in the order of the model's features.
+
+    Raises:
+        DataError: The columns of an input are missing.
+    """
+    widths = {}
+    for name, shape in inputs.items():
+        size, pattern = math.prod(shape), re.compile(rf"{re.escape(name)}(?:[\W_]?(\d+)]?|[\W_].*)")
+        parts = {
+            n: int(m[1] or 0) for n in names if n not in inputs and (m := pattern.fullmatch(n))
+        }
+        if name in names:
+            widths[name] = size
+        elif len(parts) == size and widths.keys().isdisjoint(parts):
+            widths |= dict.fromkeys(sorted(parts, key=parts.__getitem__), 1)
+        else:
+            several = f" with lists, or {size} columns such as '{name}_0'" if size > 1 else ""
+            raise DataError(
+                f"{location}: the model's inputs are {list_names(list(inputs))}, but it has "
+                f"{list_names(names)}: it needs a column {name!r}{several}"
+            )
+    return widths
 
 
 def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:

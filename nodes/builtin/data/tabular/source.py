@@ -20,12 +20,17 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.in_memory import (
+    dicts_to_columns,
     matrix_to_arrow,
     rows_to_columns,
     sparse_rows,
     with_labels,
 )
-from nodes.builtin.data.tabular.model_inputs import load_pipeline, read_as_trained
+from nodes.builtin.data.tabular.model_inputs import (
+    load_pipeline,
+    read_as_trained,
+    reading_as_trained,
+)
 from nodes.builtin.data.tabular.opening import open_files, open_frame, open_split
 from nodes.builtin.data.tabular.training import prepare_tabular
 from nodes.errors import DataError
@@ -60,12 +65,11 @@ class TabularSource(Source):
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
         """Read the data as a trained model's inputs, applying the model's stored preprocessing."""
         data, known, labeled = self.data, schema.tabular, options.labeled
-        keys: dict[str, object] = {} if labeled else {"on_error": "error"}
-        if known is not None and options.config.decimal is None and known.decimal_comma:
-            keys["decimal"] = ","  # a short file may not show it
-        options = replace(options, config=options.config.model_copy(update=keys))
-        expected = known.columns if known and known.named else ()
-        reading = ReadOptions(options.config, expected, inference=True, keep_empty_rows=not labeled)
+        if not labeled:
+            config = options.config.model_copy(update={"on_error": "error"})
+            options = replace(options, config=config)
+        reading = reading_as_trained(known, options.config)
+        reading = replace(reading, inference=True, keep_empty_rows=not labeled)
         path = data if isinstance(data, Path) else None
         with contextlib.ExitStack() as stack:
             # A program that predicts on frames with further columns need not hear of them in each call.
@@ -78,12 +82,23 @@ class TabularSource(Source):
                         data, path = x.values if y is None else (x.values, y.values), None
                     if known is not None:
                         data, options = _to_frame(data, known, options)
+                    elif options.named_inputs:
+                        data = _inputs_to_frame(data, labeled=labeled)
                     name = str(self.data) if isinstance(self.data, Path) else "data"
                     source = open_frame(data, reading, name=name, sql=options.sql)
                 inputs = stack.enter_context(
                     read_as_trained(source, schema, options, ImagePaths(path))
                 )
             yield inputs
+
+
+def _inputs_to_frame(data: Any, *, labeled: bool) -> Any:
+    """Convert the values of named inputs, as Keras takes them or as a list of dicts, to columns."""
+    x, y = data if labeled and not is_frame(data) else (data, None)
+    if isinstance(x, Mapping):
+        x = {n: v.reshape(len(v), -1) if getattr(v, "ndim", 0) > 2 else v for n, v in x.items()}
+    x = dicts_to_columns(x) or x if isinstance(x, list) else x
+    return x if y is None else with_labels(x, y)[0]
 
 
 def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[Any, InputOptions]:

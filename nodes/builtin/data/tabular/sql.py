@@ -11,6 +11,7 @@ import duckdb
 import pyarrow as pa
 
 from nodes.builtin.data.pipeline.inference import infer_formats
+from nodes.builtin.data.pipeline.inputs import find_zones, plain_array
 from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.columns import common_type, simplify
 from nodes.builtin.data.readers.tabular.nested import find_leaves
@@ -30,6 +31,8 @@ _IRREPRODUCIBLE = frozenset(
         *("uuid", "uuidv4", "uuidv7", "gen_random_uuid"),
     }
 )
+_LOSSLESS_CASTS = frozenset({"double", "varchar", "text"})
+_EVERY_NAME = "*"
 _FILE_ADVICE = f"read the table {MAIN_TABLE}, and other files by name, as in JOIN 'customers.csv'"
 
 
@@ -62,7 +65,8 @@ class Query:
         self.name = f"{main.name} (after data.sql)"
         self._sql = sql
         self._scratch = options.scratch
-        self._sources = {MAIN_TABLE: main} | {name: open_file(name) for name in _find_files(sql)}
+        self._nodes = _parse(sql)
+        self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
 
     @property
@@ -74,6 +78,18 @@ class Query:
     def names(self) -> Sequence[str]:
         """The columns of the result. The first use runs the query."""
         return self._result[0]
+
+    @property
+    def changed(self) -> set[str]:
+        """The columns of the result that have a raw column's name, but may have other values."""
+        raw = {name.lower() for name in self._sources[MAIN_TABLE].names}
+        defined = _defined_names(self._nodes)
+        return {
+            name
+            for name in self.names
+            if (owners := {name.lower(), name.lower().partition(".")[0]}) & raw
+            and defined & {*owners, _EVERY_NAME}
+        }
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
@@ -90,8 +106,7 @@ class Query:
         spool = Spool(self._scratch)
         with database.private_database(self._scratch) as connection:
             try:
-                for name, source in self._sources.items():
-                    _load(connection, name, source)
+                zoned = {c for n, one in self._sources.items() for c in _load(connection, n, one)}
                 connection.execute("SELECT setseed(0)").fetchall()
                 connection.execute("SET enable_progress_bar = false")
                 connection.execute(
@@ -102,8 +117,11 @@ class Query:
                     fields = zip(columns, batch.schema.types, strict=True)
                     leaves = find_leaves(self.name, fields, flatten=True)
                     names = tuple(leaves)
-                    values = [leaf.read(batch[leaf.indices[0]]) for leaf in leaves.values()]
-                    spool.append(pa.record_batch(list(map(simplify, values)), names))
+                    values = {n: simplify(f.read(batch[f.indices[0]])) for n, f in leaves.items()}
+                    for name in zoned.intersection(values):
+                        if values[name].type == cells.TIMESTAMP:
+                            values[name] = values[name].cast(cells.INSTANT)
+                    spool.append(pa.record_batch(values))
             except duckdb.PermissionException:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:
@@ -111,22 +129,27 @@ class Query:
         return names, spool
 
 
-def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData) -> None:
+def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData) -> list[str]:
     """Copy data into the database, which can then plan joins by size and spill to disk.
 
     A query needs typed columns. Text becomes numbers, booleans or dates if the pipeline takes it for
     such, and if no cell is lost. Otherwise it stays text, which the query can repair with `try_cast`.
+
+    Returns:
+        The columns whose times had a time zone. The query sees them in UTC, without one.
     """
     with source.parse(any_type=True) as data:
         texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
-        days = {}
+        days, with_commas = {}, set()
         sample = data.sample(SAMPLE_ROWS).select(texts)
         for column, inferred in infer_formats(sample, (), data.batches()).items():
             if inferred.input.kind != "category":
                 days[column] = inferred.input.format if inferred.input.kind == "date" else None
+            if inferred.input.decimal == ",":  # in which "8.000" is not "8"
+                with_commas.add(column)
             if inferred.remark:
                 echo(f"{data.name}: column {column!r} {inferred.remark}")
-        types = dict.fromkeys(days, pa.null())
+        types = {column: pa.null() for column in days if column not in with_commas}
         for batch in data.batches():
             for column in list(types):
                 if (values := cells.to_native(batch[column], days[column])) is None:
@@ -134,13 +157,24 @@ def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData)
                 else:
                     types[column] = common_type(types[column], values.type)
         types = {one: pa.float64() if t == pa.null() else t for one, t in types.items()}
-        schema = pa.schema({field.name: types.get(field.name, field.type) for field in data.schema})
+        zoned = [field.name for field in data.schema if field.type == cells.INSTANT]
+        zoned += [
+            column
+            for column in types
+            if days[column] is not None
+            and any(find_zones(plain_array(sample[column])).unique().to_pylist())
+        ]
+        stored = {field.name: field.type for field in data.schema}
+        schema = pa.schema(stored | types | dict.fromkeys(zoned, cells.TIMESTAMP))
 
         def convert(column: str, values: pa.Array) -> pa.Array:
             if column in types:
                 native: Any = cells.to_native(values, days[column])
                 return native.cast(types[column], safe=False)
-            return cells.to_text(values) if pa.types.is_string(values.type) else values
+            if column in zoned:
+                return values.cast(cells.TIMESTAMP)
+            is_text = pa.types.is_string(values.type) and column not in with_commas
+            return cells.to_text(values) if is_text else values
 
         batches = (
             pa.record_batch(list(map(convert, schema.names, batch.columns)), schema=schema)
@@ -148,10 +182,11 @@ def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData)
         )
         reader = pa.RecordBatchReader.from_batches(schema, batches)
         connection.from_arrow(reader).create(database.identifier(name))
+    return zoned
 
 
-def _find_files(sql: str) -> list[str]:
-    """Check a query without running it, and return the paths that it uses as tables."""
+def _parse(sql: str) -> list[dict[str, Any]]:
+    """Return the nodes of a query's syntax tree."""
     with database.connect() as connection:
         [(text,)] = connection.sql(f"SELECT json_serialize_sql({database.literal(sql)})").fetchall()
     tree = json.loads(text)
@@ -159,8 +194,13 @@ def _find_files(sql: str) -> list[str]:
         raise DataError(f"data.sql: {' '.join(tree['error_message'].split())}")
     if tree["error"] or len(tree["statements"]) != 1:
         raise DataError("data.sql: must be one SELECT statement (PIVOT needs an IN list)")
+    return list(_nodes(tree))
+
+
+def _find_files(nodes: list[dict[str, Any]]) -> list[str]:
+    """Check a query without running it, and return the paths that it uses as tables."""
     files = set()
-    for node in _nodes(tree):
+    for node in nodes:
         if {".", "/"} & set(table := node.get("table_name", "")):
             files.add(table)
         if "sample_size" in node and node.get("seed", -1) < 0:
@@ -175,6 +215,30 @@ def _find_files(sql: str) -> list[str]:
                     "reproduced: use a constant, such as DATE '2024-01-31'"
                 )
     return sorted(files)
+
+
+def _defined_names(nodes: list[dict[str, Any]]) -> set[str]:
+    """Return the lowercase names that a query gives to anything but the raw column of that name.
+
+    The syntax decides, not the values: `1 - flag AS flag` has the same values as the raw column.
+    """
+    joined = {n.get("alias") for n in nodes if {".", "/"} & set(n.get("table_name", ""))}
+    names: list[str] = []
+    for node in nodes:
+        names += [*node.get("column_name_alias", ()), *node.get("aliases", ())]
+        names += [one["value"] for one in node.get("rename_list", ())]
+        items = [(one["key"], one["value"]) for one in node.get("replace_list", ())]
+        for name, item in items + [(one.get("alias"), one) for one in node.get("select_list", ())]:
+            # The pipeline reads a raw value like the result of such a cast, or refuses it.
+            while item.get("type_expr", {}).get("type_name", "").lower() in _LOSSLESS_CASTS:
+                item = item["child"]
+            *table, column = item.get("column_names") or [""]
+            if name or column:
+                is_raw = (name or column).lower() == column.lower() and joined.isdisjoint(table)
+                names += [] if is_raw else [name or column]
+            if item["class"] != "STAR" and any(one.get("columns") is True for one in _nodes(item)):
+                names.append(_EVERY_NAME)  # as in COLUMNS(*) * 2, which keeps the names
+    return {name.lower() for name in names}
 
 
 def _nodes(tree: Any) -> Iterator[dict[str, Any]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -44,6 +45,7 @@ from nodes.builtin.data.tabular.model_inputs import (
     load_pipeline,
     pipeline_encoder,
     read_as_trained,
+    reading_as_trained,
 )
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
@@ -78,7 +80,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             split_by = find_split_column(source, label_columns, config)
             columns = dict.fromkeys([*features, split_by, *label_columns])
             verbatim = verbatim_columns(config, features, base)
-            text = text_columns(config.pipeline, features)
+            text = text_columns([one for one in config.pipeline if one.to != "number"], features)
             if config.task == "classification":
                 _refuse_lists(source, label_columns[0], config)
                 text += label_columns
@@ -97,7 +99,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             "validation": config.validation_path,
             "test": config.test_path,
         }
-        options = ReadOptions(config, features if source.named else (), scratch=scratch)
+        options = replace(reading_as_trained(schema.tabular, config), scratch=scratch)
         for split, path in held_out.items():
             if path is not None:
                 other = open_split(config, path, options)
@@ -262,14 +264,18 @@ class _TrainingRows:
         ``source``, which is the input data before any columns were dropped.
         """
         config, target = self.config, self.target
+        columns = tuple(one.name for one in pipeline.inputs)
+        changed = source.changed
         tabular = TabularSchema(
             pipeline=pipeline.to_json(),
-            columns=tuple(one.name for one in pipeline.inputs),
+            columns=columns,
             names=source.names,
             labels=target.names,
             named=source.named,
             decimal_comma=source.decimal_comma,
+            point_columns=tuple(sorted(source.point_columns.intersection(columns))),
             from_query=config.sql is not None,
+            changed=tuple(name for name in columns if name in changed),
             inherited=self.base is not None,
             images=pipeline.image_spans,
         )
@@ -294,6 +300,7 @@ class _TrainingRows:
                 valid, x = reader.encode(chunk, encode)
                 writer.add(splits[valid], x, y[valid])
                 progress.advance(len(chunk))
+        reader.counts.counts.pop("rare", None)  # which is what the feature for them is trained on
         reader.finish()
 
     def _stores_text(self, source: TabularData) -> bool:

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.inference.serving.predictor import Outcome, Predictor, Rows
 
 ITERATIONS_PER_REQUEST = 3
@@ -22,10 +23,10 @@ class Batcher:
 
     Args:
         predictor: Computes the batches.
-        on_batch: Called with the number of rows of each batch.
+        on_batch: Called after each batch with its number of rows and its unusual values.
     """
 
-    def __init__(self, predictor: Predictor, on_batch: Callable[[int], None]) -> None:
+    def __init__(self, predictor: Predictor, on_batch: Callable[[int, ValueCounts], None]) -> None:
         self._predictor, self._on_batch = predictor, on_batch
         self._queue: deque[tuple[Rows, asyncio.Future[Outcome]]] = deque()
         self._arrived = asyncio.Event()
@@ -45,15 +46,17 @@ class Batcher:
                 await self._wait_for_requests()
                 if not (batch := self._next_batch()):
                     continue
-                requests = [rows for rows, _ in batch]
-                self._on_batch(sum(map(len, requests)))
+                requests, counts = [rows for rows, _ in batch], ValueCounts()
                 try:
-                    outcomes = await loop.run_in_executor(thread, self._predictor.predict, requests)
+                    outcomes = await loop.run_in_executor(
+                        thread, self._predictor.predict, requests, counts
+                    )
                 except Exception as error:
                     for _, future in batch:
                         if not future.done():
                             future.set_exception(error)
                     continue
+                self._on_batch(sum(map(len, requests)), counts)
                 for (_, future), outcome in zip(batch, outcomes, strict=True):
                     if not future.done():
                         future.set_result(outcome)

@@ -13,7 +13,7 @@ from nodes.builtin.data.arrays.source import scale_rows
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
-from nodes.builtin.data.tabular.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.model_inputs import load_pipeline, reading_as_trained
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
 from nodes.builtin.inference.trained import Predictions, TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
@@ -51,12 +51,17 @@ class Predictor:
 
     def __init__(self, trained: TrainedModel, forward: Forward | None = None) -> None:
         trained.require_one_prediction_per_row()
+        trained.require_raw_columns()
+        self._options = trained.input_options()
         self._trained, self._forward, schema = trained, forward, trained.schema
         self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_VALUES // schema.outputs), 1)
         self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
         self._tabular, self._classes = schema.tabular, trained.class_names
         self._pipeline = load_pipeline(schema.tabular) if schema.tabular is not None else None
         self._plain_types: dict[str, tuple[type, ...]] = {}
+        self._has_commas = (
+            reading_as_trained(self._tabular, self._options.config).config.decimal == ","
+        )
         if self._tabular is None or self._pipeline is None:
             return
         for source in self._pipeline.inputs:
@@ -77,40 +82,46 @@ class Predictor:
             description["columns"] = {one.name: one.kind for one in self._pipeline.inputs}
         else:
             description["shape"] = schema.shape
+        if self._options.named_inputs:
+            description["inputs"] = self._options.named_inputs
         if schema.target_names:
             description["targets"] = schema.target_names
         return description | ({"classes": self._classes} if self._classes else {})
 
-    def predict(self, requests: Sequence[Rows]) -> list[Outcome]:
+    def predict(self, requests: Sequence[Rows], counts: ValueCounts | None = None) -> list[Outcome]:
         """Return the predictions or the error of each request. This call blocks while it computes.
 
-        Requests whose values already have the types that the model expects share one forward pass.
-        Every other request is parsed separately by the general data reader, which takes milliseconds
-        per call and produces all error messages.
+        Requests whose values need no parsing go straight to the pipeline, and share one forward pass.
+        Every other request is read separately like any data, which takes milliseconds per call and
+        produces all error messages. The unusual values of answered requests are added to ``counts``.
         """
+        counts = counts or ValueCounts()
         outcomes: dict[int, Outcome] = {}
         plain = [index for index, rows in enumerate(requests) if self._is_plain(rows)]
         rows = [row for index in plain for row in requests[index]]
         if 0 < len(rows) <= self.batch_rows:
             with contextlib.suppress(UserError, ValueError, TypeError, OverflowError):
-                features, ids = self._encode(rows)
+                features, ids = self._encode(rows, found := ValueCounts())
                 outputs = self._trained.run_preprocessed(features, self._forward, ids=ids)
                 predictions = iter(self._format(self._trained.postprocess(outputs)))
                 outcomes = {i: [next(predictions) for _ in requests[i]] for i in plain}
-        return [outcomes.get(i) or self._predict_alone(rows) for i, rows in enumerate(requests)]
+                counts.add(found)
+        return [outcomes.get(i) or self._predict_alone(r, counts) for i, r in enumerate(requests)]
 
     def _is_plain(self, rows: Rows) -> bool:
         if self._tabular is None:
-            return True
+            return not (rows and type(rows[0]) is dict)
         for row in rows:
             if type(row) is not dict:
                 return False
             for name, kinds in self._plain_types.items():
-                if type(row.get(name, ...)) not in kinds:
+                if type(row[name] if name in row else _field(row, name)) not in kinds:
                     return False
+            if self._has_commas and any(_may_be_number(_field(row, n)) for n in self._plain_types):
+                return False
         return True
 
-    def _encode(self, rows: Rows) -> tuple[Floats, IdBatch | None]:
+    def _encode(self, rows: Rows, counts: ValueCounts) -> tuple[Floats, IdBatch | None]:
         schema = self._trained.schema
         if self._pipeline is None:
             x = np.array(rows)
@@ -119,23 +130,26 @@ class Predictor:
             return scale_rows(x.reshape(len(x), -1), schema), None
         columns = {}
         for name, kinds in self._plain_types.items():
-            values = [row[name] for row in rows]
+            values = [row[name] if name in row else _field(row, name) for row in rows]
             exact = pa.string() if kinds is _TEXT else pa.int64()
             columns[name] = (
                 np.array(values, float) if kinds is _NUMBERS else pa.array(values, exact)
             )
-        encoded = self._pipeline.transform(pa.record_batch(columns), ValueCounts())
+        encoded = self._pipeline.transform(
+            pa.record_batch(columns), counts, self._options.known_ids
+        )
         return encoded.to_dense(), encoded.id_batch()
 
-    def _predict_alone(self, rows: Rows) -> Outcome:
+    def _predict_alone(self, rows: Rows, counts: ValueCounts) -> Outcome:
         if not rows:
             return []
         try:
-            data = self._select_columns(rows)
+            data, found = self._select_columns(rows), ValueCounts()
             with suppress_echo():
-                outputs = self._trained.compute_outputs(data, self._forward)
+                outputs = self._trained.compute_outputs(data, self._forward, found)
         except UserError as error:  # a client cannot change the recipe
             return DataError(str(error).removesuffix(f": fix it, or {SKIP_ADVICE}"))
+        counts.add(found)
         return self._format(self._trained.postprocess(outputs))
 
     def _select_columns(self, rows: Rows) -> Rows:
@@ -150,11 +164,11 @@ class Predictor:
         for index, row in enumerate(rows):
             if not isinstance(row, dict):
                 raise DataError(f"row {index}: expected an object, like the other rows")
-            if absent := [name for name in self._plain_types if name not in row]:
+            if absent := [name for name in self._plain_types if _field(row, name) is ...]:
                 raise DataError(f"row {index}: no column {absent[0]!r}; send null if it is unknown")
         if not tabular.named:
-            return [[row[name] for name in self._plain_types] for row in rows]
-        return [{name: row[name] for name in self._plain_types} for row in rows]
+            return [[_field(row, name) for name in self._plain_types] for row in rows]
+        return [{name: _field(row, name) for name in self._plain_types} for row in rows]
 
     def _format(self, results: Predictions) -> list[dict[str, Any]]:
         rows, classes = results.tolist(), self._classes
@@ -167,3 +181,23 @@ class Predictor:
         return [
             {key: name(row), "probabilities": dict(zip(classes, row, strict=True))} for row in rows
         ]
+
+
+def _field(row: dict[str, Any], name: str) -> Any:
+    """Return the value of a column such as "user.age" in a flat or nested row; `...` if it is absent.
+
+    All fields of an object that is null are null.
+    """
+    if name in row:
+        return row[name]
+    for end in (index for index, letter in enumerate(name) if letter == "."):
+        inner = row.get(name[:end], ...)
+        value = _field(inner, name[end + 1 :]) if isinstance(inner, dict) else ...
+        if inner is None or value is not ...:
+            return None if inner is None else value
+    return ...
+
+
+def _may_be_number(value: object) -> bool:
+    """Return True for a category such as "1,5", which a reader of decimal commas would respell."""
+    return isinstance(value, str) and ("," in value or "." in value)

@@ -20,9 +20,10 @@ from prometheus_client import (
     generate_latest,
 )
 
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.inference.serving.batching import Batcher
 from nodes.builtin.inference.serving.predictor import Predictor
-from paramserver.base import cancel_and_wait
+from paramserver.base import cancel_and_wait, echo
 from paramserver.config import is_loopback, join_address
 from paramserver.errors import UserError
 from paramserver.monitor import HttpServer, connection_limit, is_allowed_host, listen
@@ -66,8 +67,23 @@ class PredictionService:
             "request_seconds", "Time to a prediction.", buckets=LATENCY_BUCKETS, **options
         )
         sizes = [4**power for power in range(7)]
-        rows = Histogram("batch_rows", "Rows per forward pass.", buckets=sizes, **options)
-        self._batcher = Batcher(predictor, rows.observe)
+        self._rows = Histogram("batch_rows", "Rows per forward pass.", buckets=sizes, **options)
+        self._unusual = Counter(
+            "unusual_values", "Values unlike those in training.", ["column", "reason"], **options
+        )
+        self._logged: set[tuple[str, str]] = set()
+        self._batcher = Batcher(predictor, self._observe)
+
+    def _observe(self, rows: int, counts: ValueCounts) -> None:
+        """Update the metrics after a batch, and log the first unusual value of a column and reason."""
+        self._rows.observe(rows)
+        for event in counts.counts:
+            for column, count in counts.by_column(event).items():
+                self._unusual.labels(column, event.replace(" ", "_")).inc(count)
+                if (event, column) not in self._logged:
+                    self._logged.add((event, column))
+                    (line,) = ValueCounts(True, {event: {column: count}}, counts.examples).lines()
+                    echo(f"{line}; further ones are only counted in /metrics")
 
     @contextlib.asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[str]:

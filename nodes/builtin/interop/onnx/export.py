@@ -74,6 +74,7 @@ def to_onnx(
             raise ModelError(f"{trained.path}: has no pipeline for its ids: add --no-preprocessing")
         x = add_array_inputs(g, schema, model.config.inputs)
     else:
+        trained.require_raw_columns()
         pipeline = load_pipeline(schema.tabular)
         check_steps(pipeline)
         vocabulary = Vocabulary(trained, pipeline)

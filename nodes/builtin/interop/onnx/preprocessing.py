@@ -23,6 +23,7 @@ from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
+from nodes.builtin.data.readers.tabular.columns import DAY_OF_TIMES
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.interop.onnx.categories import Spelling, encode
 from nodes.builtin.interop.onnx.graph import OnnxGraph, Operand, Tensor, ints
@@ -140,9 +141,11 @@ def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation], origin: str)
             unit = f" in {source.unit}" if source.unit else ""
             plain = " without its symbols (12 for 12%)" if source.decimal else ""
             return declare(np.float64, (), f"a number{unit}{plain}", "NaN if missing")
+        case "date" if not source.format:
+            x = declare(np.float64, (), "seconds since midnight", "NaN if missing")
+            return g("Add", x, np.float64(DAY_OF_TIMES / 1e6))
         case "date":
             since = "1970 in UTC (a time without an offset counts as UTC)"
-            since = since if source.format else "midnight"
             return declare(np.float64, (), f"seconds since {since}", "NaN if missing")
         case "list":
             size = max(len(step.centers) for step in steps if isinstance(step, Vector))

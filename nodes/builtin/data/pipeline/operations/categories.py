@@ -120,6 +120,7 @@ class OneHot(Operation):
         if isinstance(value, Tokens):
             found = value.strings.lookup(self._vocabulary)
             counts = count_entries(value.row_count, value.rows, found, size)
+            report.count("rare", self.column, len(np.unique(value.rows[found < 0])))
             return [Ragged(counts.indptr, counts.indices, np.ones_like(counts.values))]
         strings = _as_strings(value)
         indices = strings.lookup(self._vocabulary)
@@ -128,9 +129,12 @@ class OneHot(Operation):
             unknown &= ~missing
             if self.other:
                 indices[unknown] = size
-            elif unknown.any() and isinstance(value, Strings):
+            # A number that is also kept as a number is not lost if its level is unknown.
+            if unknown.any() and (isinstance(value, Strings) or self.output == self.column):
                 example = quote(strings.dictionary[strings.codes[unknown.argmax()]].as_py())
-                report.count("unseen", self.column, int(unknown.sum()), example)
+                report.count(
+                    "rare" if self.other else "unseen", self.column, int(unknown.sum()), example
+                )
             if self.missing:
                 indices[missing] = size + self.other
         return [Ragged.one_hot(indices)]

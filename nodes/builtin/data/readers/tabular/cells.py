@@ -26,7 +26,11 @@ MISSING_TOKENS = frozenset(
 MAX_EXACT_INTEGER = 1 << 53
 """The magnitude from which a float64 can no longer represent every integer."""
 TIMESTAMP = pa.timestamp("us")
+INSTANT = pa.timestamp("us", "UTC")
+"""The type of timestamps that were stored with a time zone."""
 ISO = "%Y-%m-%d"
+ANY_ZONE = "any"
+"""The time zone of an `INSTANT`. Parquet files and queries do not keep the original one."""
 
 PROBED_CELLS = 100
 """The number of cells on which a cast is tried first, because Arrow is slow to reject many cells."""
@@ -45,6 +49,9 @@ _GROUPED = {
 }
 _CODE = r"^[+-]?0\d|^\d+[eE]\d+$|^\d{19,}$"
 _MAYBE_DATE = re.compile(r"\d[-/.:T]\d|[a-z]{3}.{1,8}\d\d", re.IGNORECASE)
+_ZONE = (
+    r"(?::\d\d|T\d{4,6})(?:\.\d+)? ?(?P<zone>Z|[+-]\d\d(?::?\d\d)?|[A-Za-z][\w/]{2,})(?: \d{4})?$"
+)
 _DAYS = (
     *(ISO, "%Y/%m/%d", "%Y.%m.%d", "%Y-%m", "%Y%m%dT%H%M", "%Y%m%dT%H%M%S", "%Y%m%dT%H%M%SZ"),
     *("%m/%d/%y", "%d/%m/%y", "%m/%d/%Y", "%d/%m/%Y", "%m-%d-%Y", "%d-%m-%Y"),
@@ -93,6 +100,7 @@ def to_text(values: pa.Array) -> pa.Array:
     if pa.types.is_boolean(values.type):
         return pc.if_else(values, "True", "False")
     if pa.types.is_timestamp(values.type):
+        values = values.cast(pa.timestamp(values.type.unit))
         return pc.replace_substring_regex(values.cast(pa.string()), r"( 00:00:00)?\.0+$", "")
     if pa.types.is_floating(values.type):
         values = null_where(pc.is_nan(values), values).cast(pa.float64())
@@ -176,6 +184,17 @@ def parse_dates(cells: pa.Array, day: str) -> pa.Array:
     with contextlib.suppress(pa.ArrowInvalid):
         return without_missing(cells).cast(TIMESTAMP)
     return _parse_dates(cells, [day])[0]
+
+
+def time_zones(dates: pa.Array) -> pa.Array:
+    """Return the time zone of each stripped string: an offset such as "+0200", a name, or ""."""
+    if not any_match(dates, _ZONE):  # much faster than extracting
+        return pa.repeat("", len(dates))
+    found = pc.extract_regex(dates, _ZONE)
+    zones = pc.dictionary_encode(pc.struct_field(found, "zone").fill_null(""))
+    names = [re.sub("^(Z|UTC|GMT)$", "+00", one) for one in zones.dictionary.to_pylist()]
+    names = [one.replace(":", "").ljust(5, "0") if one[1:2].isdigit() else one for one in names]
+    return pa.array(names).take(zones.indices)
 
 
 def find_date_formats(cells: pa.Array) -> list[str]:

@@ -11,7 +11,7 @@ from nodes.builtin.data.readers.tabular.nested import IMAGE_FIELDS
 
 DAY_OF_TIMES = int(np.datetime64("1900-01-01", "us").astype(np.int64))
 """The date that `strptime` gives a time of day, in microseconds since 1970."""
-_SCALARS = {pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP, pa.string()}
+_SCALARS = {pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP, cells.INSTANT, pa.string()}
 _INTEGER_LIST = pa.list_(pa.int64())
 _WIDER_LISTS = [{_INTEGER_LIST, pa.list_(item)} for item in (pa.float64(), pa.string())]
 
@@ -55,6 +55,8 @@ def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
         return next(iter(types), one)
     if types <= {pa.int64(), pa.float64(), pa.bool_()}:
         return pa.float64()
+    if types == {cells.TIMESTAMP, cells.INSTANT}:
+        return cells.INSTANT
     if pa.string() in types and types <= _SCALARS:
         return pa.string()
     if types in _WIDER_LISTS:
@@ -100,7 +102,7 @@ def _simple_type(kind: pa.DataType) -> pa.DataType:
     if types.is_binary(kind) or types.is_binary_view(kind):
         return pa.large_binary()
     if types.is_timestamp(kind) or types.is_date(kind):
-        return cells.TIMESTAMP
+        return cells.INSTANT if getattr(kind, "tz", None) else cells.TIMESTAMP
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
         item = kind.value_type
         if types.is_decimal(item) or types.is_boolean(item):

@@ -150,9 +150,9 @@ class _Partition:
         self._keys = keys
         self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)
 
-    @property
-    def decimal_comma(self) -> bool:
-        return getattr(self._part, "decimal_comma", False)
+    def __getattr__(self, name: str) -> object:
+        """Return what only some readers have, such as `decimal_comma`."""
+        return getattr(self._part, name)
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]

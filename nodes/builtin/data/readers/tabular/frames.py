@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from numbers import Number
 from typing import Any
 
 import numpy as np
@@ -11,7 +12,7 @@ import pyarrow as pa
 from nodes.builtin.data.readers.in_memory import is_spark_frame
 from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
 from nodes.builtin.data.readers.tabular.nested import find_leaves
-from nodes.builtin.data.readers.tabular.parts import Reject, unique_names
+from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
 
 
@@ -25,6 +26,7 @@ class Frame:
             columns. In a mapping, a scalar is a column with one row.
         name: The data's name in messages to the user.
         flatten: True to turn each field of a nested object into a column of its own.
+        options: Tells how to spell the numbers of a column that also has strings.
 
     Attributes:
         arrow: The columns in Arrow's format.
@@ -36,7 +38,9 @@ class Frame:
     named = True
     files = ()
 
-    def __init__(self, data: Any, name: str, *, flatten: bool = False) -> None:
+    def __init__(
+        self, data: Any, name: str, *, flatten: bool = False, options: ReadOptions | None = None
+    ) -> None:
         self.name = name
         if is_spark_frame(data):
             raise DataError(
@@ -47,7 +51,14 @@ class Frame:
             items = [(str(key), values) for key, values in data.items()]
             items = _without_row_keys(items, name)
             names = unique_names([key for key, _ in items])
-            columns = [_to_column(values, f"{name}: column {key!r}") for key, values in items]
+            columns = [
+                _to_column(
+                    values,
+                    f"{name}: column {key!r}",
+                    bool(options and options.has_decimal_comma(key)),
+                )
+                for key, values in items
+            ]
             if len(set(map(len, columns))) > 1:
                 lengths = (f"{key!r}: {len(c)}" for key, c in zip(names, columns, strict=True))
                 raise DataError(f"{name}: columns have different lengths ({', '.join(lengths)})")
@@ -106,7 +117,7 @@ def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str
     ]
 
 
-def _to_column(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
+def _to_column(values: Any, location: str, comma: bool = False) -> pa.Array | pa.ChunkedArray:
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
     if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
@@ -118,9 +129,7 @@ def _to_column(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
     except (pa.ArrowException, OverflowError, TypeError):  # mixed types, as in [1, "2", "x"]
         if any(isinstance(value, list | tuple | dict | np.ndarray) for value in values):
             raise DataError(f"{location} mixes lists or objects with other values") from None
-        return _to_column(
-            [None if _is_missing(value) else str(value) for value in values], location
-        )
+        return _to_column([_to_text(value, comma) for value in values], location)
     except UnicodeError:
         raise DataError(f"{location} has a string that is not valid Unicode") from None
     if pa.types.is_dictionary(array.type) and isinstance(array.type.value_type, pa.ExtensionType):
@@ -128,6 +137,12 @@ def _to_column(values: Any, location: str) -> pa.Array | pa.ChunkedArray:
         categories = getattr(values, "cat", values).categories
         return pa.array(list(map(str, categories)), pa.string()).take(array.indices)
     return array
+
+
+def _to_text(value: object, comma: bool) -> str | None:
+    if _is_missing(value):
+        return None
+    return str(value).replace(".", ",") if comma and isinstance(value, Number) else str(value)
 
 
 def _is_missing(value: object) -> bool:

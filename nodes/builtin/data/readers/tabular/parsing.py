@@ -12,7 +12,13 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.config import drop_columns_option
-from nodes.builtin.data.readers.tabular.columns import UnsupportedType, common_type, normalize
+from nodes.builtin.data.readers.tabular.columns import (
+    UnsupportedType,
+    common_type,
+    normalize,
+    simplify,
+)
+from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
@@ -43,9 +49,9 @@ class ParsedRows:
     """Tabular data in a temporary file, as batches that can be read repeatedly. A context manager.
 
     A column is either text or has a type that its source stored: int64, float64, bool, timestamp[us]
-    (UTC), binary, lists of numbers or strings, or sparse vectors (maps from index to value). Whether
-    text holds numbers or dates is left to the pipeline. Strings are stripped, and empty strings and
-    NaN are null.
+    (in UTC if it had a time zone), binary, lists of numbers or strings, or sparse vectors (maps from
+    index to value). Whether text holds numbers or dates is left to the pipeline. Strings are stripped,
+    and empty strings and NaN are null.
 
     Args:
         name: The data's name in messages to the user.
@@ -161,11 +167,16 @@ class ParsedRows:
         self._starts.append(self.rows)
         present, exact = set(part.names), {*self._selection.text, *self._selection.exact}
         batches = part.scan([name for name in self._types if name in present], self._reject, exact)
+        # The reader of a CSV file has converted them already.
+        has_commas = self._options.config.decimal == "," and not hasattr(part, "commas")
+        commas = DecimalCommas(part.name, self._options) if has_commas else None
         for batch in islice(batches, 1 if self._selection.head else None):
             columns, unsupported = {}, {}
             for name in self._types:
                 raw = batch.column(name) if name in present else pa.nulls(batch.num_rows)
                 try:
+                    if commas is not None and pa.types.is_string((raw := simplify(raw)).type):
+                        raw = commas.convert(name, raw)
                     columns[name] = self._normalize(name, raw, exact=name in exact)
                 except UnsupportedType as error:
                     unsupported[name] = str(error)

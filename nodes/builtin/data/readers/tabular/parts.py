@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
@@ -33,6 +33,8 @@ class ReadOptions:
         progress: Called with the number of rows parsed so far.
         flatten: True to turn each field of a nested object into a column of its own. It is False for a
             query, which reads whole objects.
+        decimals: A model's exceptions to `config.decimal`, by column. "." means that a point is a
+            decimal point there too, and "," that the pipeline itself parses the decimal commas.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -42,6 +44,14 @@ class ReadOptions:
     scratch: Path | None = None
     progress: Callable[[int], None] | None = None
     flatten: bool = True
+    decimals: Mapping[str, str] = field(default_factory=dict)
+
+    def has_decimal_comma(self, column: str) -> bool:
+        """Return True if a reader that turns a number into text must give it a decimal comma.
+
+        The number 8.125 would otherwise be taken for the text "8.125", which means 8125.
+        """
+        return self.decimals.get(column, self.config.decimal) == ","
 
 
 class PartReader(Protocol):

@@ -74,6 +74,17 @@ class TabularData:
         """True if a text file writes numbers as in 1,5. It may be known only after parsing."""
         return any(self._decimal_commas)
 
+    @property
+    def point_columns(self) -> set[str]:
+        """The columns that turned out to have decimal points in a file with decimal commas."""
+        found = (part.commas.has_thousands for part in self._readable if hasattr(part, "commas"))
+        return {name for one in found for name, thousands in one.items() if not thousands}
+
+    @property
+    def changed(self) -> Collection[str]:
+        """The columns of a query's result that have a raw column's name, but other values."""
+        return getattr(self._origin, "changed", ())
+
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
         part = next(part for part in self._readable if name in part.names)

@@ -69,7 +69,7 @@ def test_cells_without_a_known_id_are_counted(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     steps = [{"type": "tokenize", "columns": "note"}, {"type": "ids", "columns": ["shop", "note"]}]
-    model = save(tmp_path, "shop,note,y\na,red pump,0\nb,old,1\n", LINEAR, pipeline=steps)
+    model = save(tmp_path, "shop,note,y\na,red pump,0\nb,old,1\nb,,1\n", LINEAR, pipeline=steps)
     capsys.readouterr()
     model.predict({"shop": ["a", "b", "a"], "note": ["new red", None, "old new"]})
     assert not capsys.readouterr().err

@@ -243,7 +243,7 @@ def test_numeric_codes_in_any_spelling(tmp_path: Path, rng: np.random.Generator)
 
 def test_inputs_say_how_to_give_values(tmp_path: Path) -> None:
     table = {"mass": [f"{n} kg" for n in range(40)], "temp": range(40), "y": "pq" * 20}
-    query = "SELECT mass, temp * 1.8 + 32 AS temp, y FROM data"
+    query = "SELECT mass, temp * 1.8 + 32 AS fahrenheit, y FROM data"
     trained = build_model(tmp_path, csv_text(table), sql=query)
     mass, temp, *_ = paramserver.export_onnx(trained, tmp_path / "model.onnx")
     assert "in kg" in mass.description

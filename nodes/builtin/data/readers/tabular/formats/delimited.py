@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data.readers.tabular import cells, database
+from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
 from nodes.builtin.data.readers.tabular.formats.dialect import (
     DECIMAL_COMMA,
     DELIMITERS,
@@ -41,7 +42,6 @@ MAX_SAMPLE_LINES = 1000
 """The limit when the sample is extended to finish a multiline quoted field."""
 
 _DECIMALS = re.compile(r"[-+.eE0-9\n]*")
-_GROUPED = r"^\s*[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d+)?\s*$"
 
 
 class CsvFile:
@@ -79,7 +79,8 @@ class CsvFile:
             dialect.delimiter != " " and dialect.skip_lines <= 1 and not skipped.count('"') % 2
         )
         self._reported = False
-        self._has_thousands: dict[str, bool] = {}
+        grouping = dialect.delimiter != "," or dialect.columns == 1
+        self.commas = DecimalCommas(self.name, options, grouping=grouping)
         self.named = dialect.header is not None
         self.names = unique_names(dialect.header or [str(n) for n in range(dialect.columns)])
         self._floats = self._find_floats(lines)
@@ -205,37 +206,9 @@ class CsvFile:
             return strings
         if cells.contains(strings, "\r"):
             strings = pc.replace_substring_regex(strings, r"\r\n?", "\n")
-        if self.decimal_comma and self._dialect.delimiter != "," and cells.contains(strings, "."):
-            strings = self._ungroup(name, strings)
-        if (self.decimal_comma or self._may_use_decimal_comma) and cells.contains(strings, ","):
-            self.decimal_comma = self.decimal_comma or _has_decimal_commas(strings)
-            if self.decimal_comma:
-                number = pc.match_substring_regex(strings, r"^\s*[+-]?\d*,\d+([eE][+-]?\d+)?\s*$")
-                strings = pc.if_else(number, pc.replace_substring(strings, ",", "."), strings)
-        return strings
-
-    def _ungroup(self, name: str, strings: pa.Array) -> pa.Array:
-        """Remove the thousands separators from numbers such as 1.200,50 and 1.200.
-
-        The first batch in which a column has points decides for the whole column. If any of those
-        points cannot be a thousands separator, as in 1.5, the column is left unchanged.
-        """
-        grouped = pc.match_substring_regex(strings, _GROUPED)
-        if name not in self._has_thousands:
-            dotted = cells.without_missing(strings)
-            dotted = dotted.filter(pc.match_substring(dotted, "."))
-            if not len(dotted):
-                return strings
-            self._has_thousands[name] = pc.sum(grouped).as_py() == len(dotted)
-            if self._has_thousands[name] and not cells.any_match(strings, ","):
-                cell = dotted[0].as_py()
-                echo(
-                    f"{self.name}: reading {cell} in column {name!r} as {cell.replace('.', '')}, "
-                    "since the decimal separator is a comma (data.decimal)"
-                )
-        if not self._has_thousands[name]:
-            return strings
-        return pc.if_else(grouped, pc.replace_substring(strings, ".", ""), strings)
+        if not self.decimal_comma and self._may_use_decimal_comma and cells.contains(strings, ","):
+            self.decimal_comma = _has_decimal_commas(strings)
+        return self.commas.convert(name, strings) if self.decimal_comma else strings
 
     @contextlib.contextmanager
     def _as_utf8(self) -> Iterator[Path]:

@@ -34,7 +34,7 @@ class JsonLinesFile:
 
     def __init__(self, path: Path, options: ReadOptions) -> None:
         self.name = str(path)
-        self._path = path
+        self._path, self._options = path, options
         structure: dict[str, Any] = {}
         if _is_array(path):
             raise DataError(
@@ -65,11 +65,15 @@ class JsonLinesFile:
         """
         names = list(columns or self.names[:1])
         leaves = [self._leaves[name] for name in names]
-        pointers = (database.literal(_pointer(leaf.keys)) for leaf in leaves)
-        values = (_typed(f"v[{i}]", leaf.type) for i, leaf in enumerate(leaves, 1))
+        pointers = [database.literal(_pointer(leaf.keys)) for leaf in leaves]
+        values = [_typed(f"v[{i}]", leaf.type) for i, leaf in enumerate(leaves, 1)]
+        for index, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
+            if leaf.type in ("DOUBLE", "JSON") and self._options.has_decimal_comma(name):
+                is_float, text = f"json_type(line, {pointers[index]}) = 'DOUBLE'", values[index]
+                values[index] = f"if({is_float}, replace({text}, '.', ','), {text})"
         query = (
             f"SELECT {', '.join(values)} FROM "
-            f"(SELECT json_extract_string(line, [{', '.join(pointers)}]) AS v FROM objects)"
+            f"(SELECT line, json_extract_string(line, [{', '.join(pointers)}]) AS v FROM objects)"
         )
         results = (result.rename_columns(names) for _, result in self._query(query, reject))
         return database.coalesce(batch for result in results for batch in result.to_batches())

@@ -107,7 +107,10 @@ def test_an_unseen_category_without_such_a_feature_is_zero_and_reported():
     report = ValueCounts()
     pipeline = fit({"c": ["a", "b"]})
     assert matrix(pipeline, {"c": ["new", None, "b"]}, report).tolist() == [[0, 0], [0, 0], [0, 1]]
-    assert report.lines() == ["categories not seen in training in 'c' (1 row, such as 'new')"]
+    assert report.lines() == [
+        "missing values, of which training had none, in 'c' (1 row)",
+        "categories not seen in training in 'c' (1 row, such as 'new')",
+    ]
 
 
 @pytest.mark.parametrize("later", [[3], [3.0], ["3.0"], pa.array(["3"]).dictionary_encode()])

@@ -175,3 +175,20 @@ async def test_model_of_arrays_takes_nested_arrays(tmp_path: Path) -> None:
         )
     assert good == (200, [{"y": trained.predict(x)[0].tolist()}])
     assert [status for status, _ in bad] == [422] * 4
+
+
+async def test_unusual_values_are_counted_in_the_metrics(
+    pumps: TrainedModel, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plain, parsed = ROW | {"maker": "New"}, ROW | {"maker": "Newer", "hours": "NA"}
+    async with serving(pumps) as client:
+        for body in (plain, [parsed, ROW], ROW | {"maker": None}, plain | {"hours": 1e300}):
+            await post(client, body)
+        metrics = await (await client.get("/metrics")).text()
+    name = "paramserver_predict_unusual_values_total"
+    assert {line.removeprefix(name) for line in metrics.splitlines() if line.startswith(name)} == {
+        '{column="maker",reason="unseen"} 2.0',
+        '{column="hours",reason="imputed"} 1.0',
+        '{column="maker",reason="missing"} 1.0',
+    }
+    assert capsys.readouterr().err.count("categories not seen in training in 'maker'") == 1

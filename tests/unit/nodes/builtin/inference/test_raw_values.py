@@ -1,0 +1,208 @@
+"""Every way to predict reads a raw value as training did, reports it as unusual, or refuses it."""
+
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import paramserver
+from nodes.builtin.data import Schema
+from nodes.builtin.data.pipeline.values import ValueCounts
+from nodes.builtin.data.readers.tabular.parts import ReadOptions
+from nodes.builtin.data.tabular.opening import open_frame
+from nodes.builtin.inference.serving.predictor import Predictor
+from nodes.builtin.inference.spark_outputs import SparkOutputs
+from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.models import Model, ModelConfig
+from nodes.builtin.models.file import write_model
+from nodes.cli import model as commands
+from nodes.errors import DataError, ModelError
+from tests.harness.tables import build_model, csv_text, load_text, read_inputs
+
+Y = [n / 7 for n in range(40)]
+REGRESSION: dict[str, Any] = {"task": "regression", "test": 0.0}
+
+
+def served(model: TrainedModel, rows: list[Any], counts: ValueCounts | None = None) -> np.ndarray:
+    """Post each row as a request of its own, and return the predictions."""
+    outcomes = Predictor(model).predict([[row] for row in rows], counts)
+    for outcome in outcomes:
+        if not isinstance(outcome, list):
+            raise outcome
+    return np.array([[outcome[0]["y"]] for outcome in outcomes])
+
+
+def write_lines(path: Path, rows: list[Any]) -> Path:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+@pytest.mark.parametrize("unit", ["", " €"])
+def test_decimal_commas_in_every_format(tmp_path: Path, unit: str) -> None:
+    lines = "".join(f"{n % 9 + 1}.{100 + n},50{unit};{n}.5;{n % 2},5x;1,{n}\n" for n in range(40))
+    model = build_model(tmp_path, "amount;ratio;code;y\n" + lines, standardize=False, **REGRESSION)
+    amounts = [f"8.000{unit}", f"8.000,50{unit}", "8,125", 8.125, 8000]
+    rows = [{"amount": one, "ratio": "1.125", "code": "0,5x"} for one in amounts]
+    expected = [[one, 1.125, 1, 0] for one in (8000, 8000.5, 8.125, 8.125, 8000)]
+    for data in (rows, pd.DataFrame(rows), write_lines(tmp_path / "new.jsonl", rows)):
+        assert read_inputs(data, model.schema)[0].tolist() == expected
+    pq.write_table(pa.Table.from_pylist(rows[:3]), parquet := tmp_path / "new.parquet")
+    (csv := tmp_path / "new.csv").write_text(csv_text({"amount;ratio;code": ["8.000;1.125;0,5x"]}))
+    assert read_inputs(parquet, model.schema)[0].tolist() == expected[:3]
+    assert read_inputs(csv, model.schema)[0].tolist() == expected[:1]
+    np.testing.assert_allclose(served(model, rows), model.predict(rows), atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{}, {"sql": "FROM data"}, {"pipeline": [{"type": "cast", "columns": "a", "to": "number"}]}],
+)
+def test_whole_thousands_among_quoted_decimal_commas(tmp_path: Path, keys: dict[str, Any]) -> None:
+    table = {"a": ["8.000", *(f'"1.{n + 100},5"' for n in range(39))], "y": Y}
+    data = load_text(tmp_path / "a.csv", csv_text(table), standardize=False, **keys, **REGRESSION)
+    x, y = data.buffers(data.examples)
+    data.batch(np.arange(data.examples), x, y)
+    assert (x.min(), x.max()) == (1100.5, 8000)
+
+
+def test_a_single_column_with_thousands(tmp_path: Path) -> None:
+    lines = "".join(f"{n % 9 + 1}.{100 + n},50;1,{n}\n" for n in range(40))
+    model = build_model(tmp_path, "amount;y\n" + lines, **REGRESSION)
+    (path := tmp_path / "new.csv").write_text("amount\n8.000\n")
+    expected = model.predict({"amount": 8000})
+    assert model.predict(path) == served(model, [{"amount": "8.000"}]) == expected
+    assert model.predict({"amount": "8.000"}, sql="FROM data") == expected
+
+
+@pytest.mark.parametrize(
+    ("trained", "usual", "unusual"),
+    [
+        ("-07:00", ["-07:00", "-0700", "-07"], ["", "Z", "+02:00"]),
+        ("Z", ["+00:00", " UTC"], [""]),
+        ("", [""], ["Z", "-07:00"]),
+    ],
+)
+def test_another_time_zone_is_reported(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    trained: str,
+    usual: list[str],
+    unusual: list[str],
+) -> None:
+    times = [f"2024-04-{n % 9 + 1:02}T{n % 24:02}:16:00{trained}" for n in range(40)]
+    model = build_model(tmp_path, csv_text({"time": times, "y": Y}), **REGRESSION)
+    assert "zone" not in capsys.readouterr().err
+    model.predict({"time": [None, "NA", *(f"2024-04-03T06:16:00{z}" for z in usual + unusual)]})
+    assert f"(no offset means UTC) in 'time' ({len(unusual)} row" in capsys.readouterr().err
+    for zone in (None, UTC):
+        model.predict({"time": [datetime(2024, 4, 3, 6, tzinfo=zone)]})
+        assert ("another time zone" in capsys.readouterr().err) == (bool(zone) != bool(trained))
+
+
+def test_a_query_keeps_the_time_zone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    times = [f"2024-04-03T{n % 24:02}:16:00" for n in range(40)]
+    table = {"time": [f"{time}-07:00" for time in times], "y": Y}
+    model = build_model(tmp_path, csv_text(table), sql="FROM data", **REGRESSION)
+    model.predict(table)
+    assert "zone" not in capsys.readouterr().err
+    model.predict({"time": times})
+    assert "another time zone" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("step", ["one_hot", "hash"])
+def test_newly_missing_categories_are_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], step: str
+) -> None:
+    table = {"plan": ["Gold", "None"] * 20, "extra": ["a", "b", "", "a"] * 10, "y": Y}
+    steps = [{"type": step, "columns": "plan"}]
+    model = build_model(tmp_path, csv_text(table), pipeline=steps, **REGRESSION)
+    capsys.readouterr()
+    model.predict(pd.read_csv(tmp_path / "train.csv"))
+    line = "data: missing values, of which training had none, in 'plan' (20 rows)\n"
+    assert capsys.readouterr().err == line
+
+
+def test_unknown_categories_are_reported_beside_rare_ones(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    steps = [{"type": "one_hot", "columns": "city", "min_count": 2}]
+    table = {"city": ["Lima", *["Oslo"] * 39], "y": Y}
+    model = build_model(tmp_path, csv_text(table), pipeline=steps, **REGRESSION)
+    assert "rare" not in capsys.readouterr().err
+    model.predict({"city": ["oslo", "Oslo"]})
+    assert "absent in training in 'city' (1 row, such as 'oslo')" in capsys.readouterr().err
+
+
+def test_raw_values_are_not_taken_for_the_result_of_a_query(tmp_path: Path) -> None:
+    query, table = "SELECT temp * 1.8 + 32 AS temp, y FROM data", {"temp": np.arange(40), "y": Y}
+    model = build_model(tmp_path, csv_text(table), sql=query, **REGRESSION)
+    for use in (
+        lambda: model.predict(table),
+        lambda: commands.predict(model.path, tmp_path / "train.csv"),
+        lambda: paramserver.evaluate(model, table, device="numpy"),
+        lambda: paramserver.export_onnx(model, tmp_path / "model.onnx"),
+        lambda: Predictor(model),
+        lambda: SparkOutputs(model),
+    ):
+        with pytest.raises(DataError, match=r"query \(data.sql\) that changes 'temp'"):
+            use()
+    derived = model.predict({"temp": table["temp"] * 1.8 + 32}, sql="FROM data")
+    np.testing.assert_allclose(model.predict(table, sql=query), derived, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("query", "changed"),
+    [
+        ("SELECT a AS A, d.b, a + b AS c FROM data d WHERE a > 0", set()),
+        ("SELECT a::VARCHAR AS a, b::INTEGER AS b FROM data", {"b"}),
+        ("WITH t AS (SELECT * REPLACE (1 - a AS a) FROM data) SELECT a, b FROM t", {"a"}),
+        ("SELECT * RENAME (a AS b, b AS a) FROM data", {"a", "b"}),
+        ("SELECT COLUMNS(*) * 2 FROM data", {"a", "b"}),
+        ("FROM data t(b, a)", {"a", "b"}),
+    ],
+)
+def test_columns_that_a_query_changes(query: str, changed: set[str]) -> None:
+    assert open_frame({"a": [0, 1], "b": [1.5, 2]}, ReadOptions(), sql=query).changed == changed
+
+
+def test_the_service_takes_nested_objects(tmp_path: Path) -> None:
+    table = {"user.age": range(40), "user.home.city": ["Oslo", "Lima"] * 20, "y": Y}
+    model = build_model(tmp_path, csv_text(table), **REGRESSION)
+    rows = [{"user": {"age": age, "home": {"city": "Oslo"}}} for age in (29, "31")]
+    rows += [{"user": {"age": 5, "home": None}}, {"user": None}]
+    expected = model.predict(write_lines(tmp_path / "new.jsonl", rows))
+    np.testing.assert_allclose(served(model, rows), expected, atol=1e-6)
+    assert served(model, [{"user.age": 29, "user.home.city": "Oslo"}]) == expected[0]
+    with pytest.raises(DataError, match="no column 'user.age'"):
+        served(model, [{"user": {"Age": 29, "home": None}}])
+
+
+def test_named_inputs_are_matched_by_name(tmp_path: Path, rng: np.random.Generator) -> None:
+    layers = [{"type": "concatenate", "inputs": ["item", "user"]}, {}]
+    network = {"inputs": {"item": [1], "user": [2]}, "layers": layers, "loss": "mean_squared_error"}
+    config = ModelConfig.model_validate(network)
+    net, schema = Model(config, (3,), 1), Schema("regression", (3,), 1)
+    write_model(tmp_path / "model.safetensors", net.initial_weights(0), net, schema, "{}")
+    model, x = paramserver.load(tmp_path), rng.integers(0, 9, (40, 3))
+    expected = model.predict(x)
+    table = {"user_1": x[:, 2], "user_0": x[:, 1], "item": x[:, 0], "y": expected[:, 0]}
+    (path := tmp_path / "new.csv").write_text(csv_text(table))
+    rows = [{"user": row[1:], "item": row[0]} for row in x.tolist()]
+    arrays = {"user": x[:, 1:], "item": x[:, :1]}
+    for data in (path, pd.DataFrame(table), pd.DataFrame(x), arrays, rows):
+        np.testing.assert_array_equal(model.predict(data), expected)
+    np.testing.assert_allclose(served(model, rows[:2]), expected[:2], rtol=1e-6)
+    for labeled in (path, (arrays, expected[:, 0])):
+        assert paramserver.evaluate(model, labeled, device="numpy")["mae"] < 1e-4
+    with pytest.raises(DataError, match="needs a column 'item'"):
+        model.predict({"user": x[:, 1:], "film": x[:, 0]})
+    with pytest.raises(DataError, match="column 'user' does not have 2 numbers"):
+        model.predict({"user": x, "item": x[:, 0]})
+    with pytest.raises(ModelError, match="another order"):
+        Model.for_dataset(config, load_text(path, csv_text(table), standardize=False, **REGRESSION))
