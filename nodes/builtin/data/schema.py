@@ -25,6 +25,7 @@ class TabularSchema:
         point_columns: Those of `columns` that had decimal points nevertheless.
         from_query: True if the data was the result of `data.sql`.
         changed: Those of `columns` that the query gave other values under a raw column's name.
+        date_formats: The query's raw columns of dates, each with its format.
         inherited: True if the pipeline extends the pipeline of the base model that was fine-tuned.
         images: For each column of images, the index of its first feature and the shape of one image.
     """
@@ -38,6 +39,7 @@ class TabularSchema:
     point_columns: tuple[str, ...] = ()
     from_query: bool = False
     changed: tuple[str, ...] = ()
+    date_formats: tuple[tuple[str, str], ...] = ()
     inherited: bool = False
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 

@@ -63,7 +63,8 @@ def reading_as_trained(known: TabularSchema | None, config: DataConfig) -> ReadO
         config = config.model_copy(update={"decimal": ","})
     decimals = dict.fromkeys(known.point_columns, ".")
     decimals |= {one.name: "," for one in load_pipeline(known).inputs if one.decimal == ","}
-    return ReadOptions(config, known.columns if known.named else (), decimals=decimals)
+    expected, days = known.columns if known.named else (), dict(known.date_formats)
+    return ReadOptions(config, expected, decimals=decimals, date_formats=days)
 
 
 @contextlib.contextmanager

@@ -47,7 +47,10 @@ class Query:
         sql: One SELECT statement, in DuckDB's dialect.
         main: The rows that the query reads under the name ``data``.
         open_file: Opens a file that the query names by a quoted path.
-        options: Supplies the directory for temporary files.
+        options: Supplies the directory for temporary files, and the known formats of dates.
+
+    Attributes:
+        date_formats: The format of each column of dates in ``main``, once the query has run.
 
     Raises:
         DataError: The query is invalid or not reproducible, or names a missing file.
@@ -64,7 +67,7 @@ class Query:
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
         self._sql = sql
-        self._scratch = options.scratch
+        self._scratch, self.date_formats = options.scratch, dict(options.date_formats)
         self._nodes = _parse(sql)
         self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
@@ -106,7 +109,10 @@ class Query:
         spool = Spool(self._scratch)
         with database.private_database(self._scratch) as connection:
             try:
-                zoned = {c for n, one in self._sources.items() for c in _load(connection, n, one)}
+                zoned = []
+                for name, source in self._sources.items():
+                    days = self.date_formats if name == MAIN_TABLE else {}
+                    zoned += _load(connection, name, source, days)
                 connection.execute("SELECT setseed(0)").fetchall()
                 connection.execute("SET enable_progress_bar = false")
                 connection.execute(
@@ -118,7 +124,7 @@ class Query:
                     leaves = find_leaves(self.name, fields, flatten=True)
                     names = tuple(leaves)
                     values = {n: simplify(f.read(batch[f.indices[0]])) for n, f in leaves.items()}
-                    for name in zoned.intersection(values):
+                    for name in values.keys() & zoned:
                         if values[name].type == cells.TIMESTAMP:
                             values[name] = values[name].cast(cells.INSTANT)
                     spool.append(pa.record_batch(values))
@@ -129,20 +135,27 @@ class Query:
         return names, spool
 
 
-def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData) -> list[str]:
+def _load(
+    connection: duckdb.DuckDBPyConnection,
+    name: str,
+    source: TabularData,
+    date_formats: dict[str, str],
+) -> list[str]:
     """Copy data into the database, which can then plan joins by size and spill to disk.
 
     A query needs typed columns. Text becomes numbers, booleans or dates if the pipeline takes it for
     such, and if no cell is lost. Otherwise it stays text, which the query can repair with `try_cast`.
+    The columns in ``date_formats`` are read in those formats, and the inferred formats are added to it.
 
     Returns:
         The columns whose times had a time zone. The query sees them in UTC, without one.
     """
     with source.parse(any_type=True) as data:
         texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
-        days, with_commas = {}, set()
+        days: dict[str, str | None] = {n: date_formats[n] for n in texts if n in date_formats}
+        with_commas = set()
         sample = data.sample(SAMPLE_ROWS).select(texts)
-        for column, inferred in infer_formats(sample, (), data.batches()).items():
+        for column, inferred in infer_formats(sample, set(days), data.batches()).items():
             if inferred.input.kind != "category":
                 days[column] = inferred.input.format if inferred.input.kind == "date" else None
             if inferred.input.decimal == ",":  # in which "8.000" is not "8"
@@ -156,6 +169,7 @@ def _load(connection: duckdb.DuckDBPyConnection, name: str, source: TabularData)
                     del types[column]
                 else:
                     types[column] = common_type(types[column], values.type)
+        date_formats |= {one: day for one in types if (day := days[one]) is not None}
         types = {one: pa.float64() if t == pa.null() else t for one, t in types.items()}
         zoned = [field.name for field in data.schema if field.type == cells.INSTANT]
         zoned += [

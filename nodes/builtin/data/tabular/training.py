@@ -276,6 +276,7 @@ class _TrainingRows:
             point_columns=tuple(sorted(source.point_columns.intersection(columns))),
             from_query=config.sql is not None,
             changed=tuple(name for name in columns if name in changed),
+            date_formats=tuple(source.date_formats.items()),
             inherited=self.base is not None,
             images=pipeline.image_spans,
         )

@@ -115,7 +115,7 @@ class Predictor:
             if type(row) is not dict:
                 return False
             for name, kinds in self._plain_types.items():
-                if type(row[name] if name in row else _field(row, name)) not in kinds:
+                if type(row.get(name, ...)) not in kinds and type(_field(row, name)) not in kinds:
                     return False
             if self._has_commas and any(_may_be_number(_field(row, n)) for n in self._plain_types):
                 return False

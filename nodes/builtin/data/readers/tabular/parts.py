@@ -35,6 +35,7 @@ class ReadOptions:
             query, which reads whole objects.
         decimals: A model's exceptions to `config.decimal`, by column. "." means that a point is a
             decimal point there too, and "," that the pipeline itself parses the decimal commas.
+        date_formats: The formats in which a query read columns of dates in training.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -45,6 +46,7 @@ class ReadOptions:
     progress: Callable[[int], None] | None = None
     flatten: bool = True
     decimals: Mapping[str, str] = field(default_factory=dict)
+    date_formats: Mapping[str, str] = field(default_factory=dict)
 
     def has_decimal_comma(self, column: str) -> bool:
         """Return True if a reader that turns a number into text must give it a decimal comma.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Protocol
@@ -84,6 +84,11 @@ class TabularData:
     def changed(self) -> Collection[str]:
         """The columns of a query's result that have a raw column's name, but other values."""
         return getattr(self._origin, "changed", ())
+
+    @property
+    def date_formats(self) -> Mapping[str, str]:
+        """The formats in which a query has read the dates of its input, by column."""
+        return getattr(self._origin, "date_formats", {})
 
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""

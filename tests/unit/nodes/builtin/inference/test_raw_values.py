@@ -115,6 +115,13 @@ def test_a_query_keeps_the_time_zone(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "another time zone" in capsys.readouterr().err
 
 
+def test_a_query_reads_dates_as_in_training(tmp_path: Path) -> None:
+    query = "SELECT month(sold) AS month, y FROM data"
+    table = {"sold": [f"{n % 28 + 1:02}/{n % 12 + 1:02}/2024" for n in range(40)], "y": Y}
+    model = build_model(tmp_path, csv_text(table), sql=query, **REGRESSION)
+    assert model.predict({"sold": "01/02/2024", "y": 0}, sql=query) == model.predict({"month": 2})
+
+
 @pytest.mark.parametrize("step", ["one_hot", "hash"])
 def test_newly_missing_categories_are_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], step: str
