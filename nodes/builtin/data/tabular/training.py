@@ -51,9 +51,14 @@ from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
 from nodes.builtin.data.tabular.selection import choose_features, find_labels, find_split_column
 from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
+from nodes.builtin.data.tabular.split_leaks import (
+    find_split_leak,
+    has_telling_name,
+    splits_at_random,
+)
 from nodes.errors import DataError
 from nodes.run import FIT_SAMPLE_STREAM, Progress, random_words
-from paramserver.base import Doubles, echo
+from paramserver.base import Doubles, echo, suppress_echo
 
 SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""
@@ -89,6 +94,8 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             rows = _TrainingRows(
                 name, data, features, label_columns, split_by, verbatim, config, base
             )
+            if leak := rows.leak or _find_leak_in_dropped(source, read, label_columns, config):
+                echo(f"{data.name}: {leak}")
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline)
@@ -144,6 +151,28 @@ def _refuse_lists(source: TabularData, label: str, config: DataConfig) -> None:
         )
 
 
+def _find_leak_in_dropped(
+    source: TabularData, parsed: list[str], label_columns: tuple[str, ...], config: DataConfig
+) -> str | None:
+    """Apply `find_split_leak` to the first rows of the unused columns that may hold groups or times.
+
+    Dropping a patient's ID does not end the leak, because other columns identify the patient too.
+    """
+    used = set(parsed)
+    names = [name for name in source.names if name not in used and has_telling_name(name)]
+    if not names or not splits_at_random(config):
+        return None
+    # A column may have been dropped because it is unreadable.
+    with (
+        contextlib.suppress(DataError),
+        suppress_echo(),
+        source.parse([*names, *label_columns], any_type=True, head=True) as head,
+    ):
+        sample = head.sample(SAMPLE_ROWS)
+        return find_split_leak(sample, label_columns, infer_formats(sample), config)
+    return None
+
+
 def _check_held_out_files(config: DataConfig, path: Path) -> None:
     """Raise `DataError` if the folder or pattern ``path`` also covers a held-out split's file."""
     for key in ("test_path", "validation_path"):
@@ -192,6 +221,7 @@ class _TrainingRows:
         self._split_column = (
             None if split_by is None else SplitColumn.infer(split_by, config, sample, self.formats)
         )
+        self.leak = find_split_leak(sample, label_columns, self.formats, config)
         del sample  # the passes below need the memory
         classes = partial(_find_classes, data, label_columns[0], config, base)
         self.target = Target.of(data, label_columns, config.task, classes)
