@@ -23,7 +23,9 @@ OVER_HELP = (
 )
 SAMPLER_HELP = "grid, random or tpe. Default: grid for lists, tpe with a range or --trials."
 PRUNE_HELP = "Stop trials that are worse than the median. Default: except in a grid."
-METRIC_HELP = "Validation metric that ranks the trials: loss or accuracy. Default: loss."
+METRIC_HELP = (
+    "Validation metric that ranks the trials, such as accuracy, roc_auc or mae. Default: loss."
+)
 
 
 _option = partial(panel_option, "Search")
@@ -71,7 +73,6 @@ def search(
             flags = {
                 "seed": seed,
                 "train.epochs": epochs,
-                "early_stopping.metric": metric,
                 "device.select": device,
                 **launch.flags(),
                 **options.data_flags(data, label),
@@ -87,11 +88,11 @@ def search(
             with session.lock:
                 with interruptible():
                     if recipe is None:
-                        session.resume(set_ or (), flags, trials)
+                        session.resume(set_ or (), flags, trials, metric)
                     else:
                         session.check_unused()
                         config = load_recipe(recipe, sets=set_ or (), flags=flags).config
-                        session.create(config, space, sampler, trials, prune)
+                        session.create(config, space, sampler, trials, prune, metric)
                 session.run(live=progress is ProgressMode.AUTO)
     finally:
         try:
@@ -115,10 +116,13 @@ def _print_result(result: SearchResult) -> None:
     if (best := result.best) is not None:
         point = escape_controls(format_point({key: best[key] for key in result.keys}))
         print(f"best{'' if result.status == 'done' else ' so far'}: trial {best['trial']}, {point}")
-        tested = [name for name in ("loss", "accuracy", "r2") if name in result.test_metrics]
+        names = dict.fromkeys(("loss", "accuracy", "r2", result.metric or "loss"))
+        tested = [name for name in names if name in result.test_metrics]
         test = ", ".join(f"{name} {format_score(result.test_metrics[name])}" for name in tested)
         score = f"validation {result.metric} {format_score(best['score'])}"
         print(f"{score}; test {test}" if test else score)
+    for line in result.warnings:
+        print(f"warning: {escape_controls(line)}")
     for name, path in (
         ("recipe", result.recipe_file),
         ("model", result.model_file),

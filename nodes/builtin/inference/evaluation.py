@@ -5,15 +5,18 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any
 
+import numpy as np
 from pydantic import ValidationError
 
-from nodes.builtin.data import DataConfig, Dataset, load_dataset
+from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.config import PATH_KEYS
+from nodes.builtin.data.encoded import Labels
 from nodes.builtin.data.readers.in_memory import DataFrame, is_frame
 from nodes.builtin.inference.baseline import find_warnings
 from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
@@ -23,7 +26,7 @@ from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.errors import DataError
 from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
-from paramserver.base import echo, open_file, pluralize
+from paramserver.base import Doubles, echo, open_file, pluralize
 from paramserver.checkpoint import Bucket, ObjectUrl
 from paramserver.config import MAX_DOCUMENT_BYTES
 from paramserver.errors import UserError
@@ -76,21 +79,13 @@ def evaluate_model(
             description = str(data) if isinstance(data, str | Path) else in_memory
         else:
             dataset = _load_recipe_dataset(trained, data_root, sql)
-            inputs = InputBatches(len(dataset.test), _test_batches(dataset))
+            inputs = InputBatches(len(dataset.test), _batches(dataset, dataset.test))
             description = f"the test split of {dataset.name}"
         forward, name = stack.enter_context(open_forward(device, trained))
         echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
-        states: list[MetricState] = []
         batches = trained.run_batches(inputs, forward)
-        for outputs, targets in with_row_progress(
-            batches, inputs.rows, lambda batch: len(batch[0])
-        ):
-            assert targets is not None
-            states.append(compute_state(schema, outputs, targets, inputs.rows))
-            if len(states) > MAX_UNMERGED_STATES:
-                states = [merge_states(states)]
-
-    state = merge_states(states)
+        shown = with_row_progress(batches, inputs.rows, lambda batch: len(batch[0]))
+        state = _accumulate(schema, shown, inputs.rows)
     metrics = compute_metrics(schema, state)
     train = trained.recipe.get("train")
     weighted = isinstance(train, dict) and train.get("class_weights") is not None
@@ -105,13 +100,41 @@ def evaluate_model(
     }
 
 
-def _test_batches(data: Dataset) -> Iterator[InputBatch]:
-    """Yield the test split's features, with its labels or its targets in their original units."""
+def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str, object]:
+    """Return the result of `compute_metrics` for a model on the validation split of its dataset.
+
+    Without a model, all outputs are 0. That result shows which metrics these rows define.
+    """
+    schema, inputs = (
+        data.schema,
+        InputBatches(len(data.validation), _batches(data, data.validation)),
+    )
+    width = schema.positions * schema.outputs
+    zeros = ((np.zeros((len(x), width)), y) for x, y, _ in inputs.batches)
+    batches = zeros if trained is None else trained.run_batches(inputs)
+    return compute_metrics(schema, _accumulate(schema, batches, inputs.rows))
+
+
+def _accumulate(
+    schema: Schema, batches: Iterable[tuple[Doubles, Labels | None]], rows: int
+) -> MetricState:
+    """Return the metric state of batches of outputs and labels, which have ``rows`` rows in all."""
+    states: list[MetricState] = []
+    for outputs, targets in batches:
+        assert targets is not None
+        states.append(compute_state(schema, outputs, targets, rows))
+        if len(states) > MAX_UNMERGED_STATES:
+            states = [merge_states(states)]
+    return merge_states(states)
+
+
+def _batches(data: Dataset, split: Split) -> Iterator[InputBatch]:
+    """Yield a split's features, with its labels or its targets in their original units."""
     target = data.schema.target
-    for start in range(0, len(data.test), MAX_BATCH_ROWS):
-        stop = min(start + MAX_BATCH_ROWS, len(data.test))
+    for start in range(0, len(split), MAX_BATCH_ROWS):
+        stop = min(start + MAX_BATCH_ROWS, len(split))
         x, y = data.buffers(stop - start)
-        ids = data.test.read(start, stop, x, y)
+        ids = split.read(start, stop, x, y)
         yield InputBatch(x, y if target is None else target.inverse(y), ids)
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from nodes.builtin.data import Dataset
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.search.ranking import scalar_metrics, score_model
 from nodes.builtin.search.records import Trial, is_compared
 from nodes.run import SessionRun, record_outcome
 from paramserver.base import redirect_echo
@@ -82,7 +83,8 @@ class Attempt(ProgressDisplay):
         trial: The trial to train, which has no outcome yet.
         recipe: The trial's recipe.
         directory: The trial's run directory.
-        on_score: Called with an epoch and its validation metric.
+        metric: The validation metric that is the trial's score.
+        on_score: Called with an epoch and its value of the recipe's `early_stopping.metric`.
         on_message: Called with each message of the running session.
         on_end: Called last, when the peers have been stopped.
         run: The latest status of its run; None until its peers have joined.
@@ -92,6 +94,7 @@ class Attempt(ProgressDisplay):
     trial: Trial
     recipe: Recipe
     directory: Path
+    metric: str
     on_score: Callable[[Attempt, int, float], None]
     on_message: Callable[[Attempt, str], None]
     on_end: Callable[[Attempt], None]
@@ -111,6 +114,7 @@ class Attempt(ProgressDisplay):
         self._session_run = SessionRun(self._session, self)
         self._cleanup = contextlib.ExitStack()
         self._error: BaseException | None = None
+        self._model_score: float | None = None
 
     @property
     def may_hold_partial_resources(self) -> bool:
@@ -149,14 +153,16 @@ class Attempt(ProgressDisplay):
                 with abortable:
                     self._session.prepare(self.recipe, dataset=dataset, slot=slot)
                 self._cleanup = stack.pop_all()
-            name = self._result.run
-            threading.Thread(target=copy_context().run, args=(self._train,), name=name).start()
+            name, arguments = self._result.run, (self._train, dataset)
+            threading.Thread(target=copy_context().run, args=arguments, name=name).start()
 
-    def _train(self) -> None:
+    def _train(self, dataset: Dataset) -> None:
         try:
             with redirect_echo(lambda text: self.on_message(self, text)), self._cleanup:
                 self._session_run()
                 self._session_run.outcome.result()
+            if self._result.status == "done" and self.metric != self.recipe.early_stopping.metric:
+                self._model_score = score_model(self.directory, dataset, self.metric)
         except BaseException as error:
             self._error = error
         self.on_end(self)
@@ -195,12 +201,17 @@ class Attempt(ProgressDisplay):
         if self._error is None and result.status == "done":
             if (metrics := self._model_metrics()) is None:
                 return replace(trial, status="failed", error="it ended before its first validation")
-            score, loss, test = metrics[metric], metrics["loss"], result.test_metrics
+            score = metrics[metric] if metric == self.metric else self._model_score
+            if score is None:
+                return replace(trial, status="failed", error=f"its model has no {self.metric}")
+            loss, test = metrics["loss"], scalar_metrics(result.metrics)
             return replace(trial, status="done", score=score, loss=loss, test=test)
         if self.pruned_at is not None:
             last, score = self.pruned_at
             curve = {epoch: one for epoch, one in curve.items() if epoch <= last}
-            return replace(trial, status="pruned", score=score, curve=curve)
+            return replace(
+                trial, status="pruned", score=score if metric == self.metric else None, curve=curve
+            )
         if self._error is None:
             raise TryAgain(f"stopped: {result.stopped_because or result.error}")
         if self._failed_by_its_values(self._error):

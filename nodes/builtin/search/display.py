@@ -58,6 +58,8 @@ class Display:
     def ended(self, trial: Trial, *, is_best: bool) -> None:
         """Show a trial's outcome."""
         what = trial.error or f"validation {self._metric} {format_score(trial.score)}"
+        if trial.status == "pruned" and trial.score is None:
+            what = "behind the median trial"
         best = ", the best so far" if is_best else ""
         after = pluralize(trial.epochs, "epoch")
         echo(f"trial {trial.number} {trial.status} after {after}: {what}{best}")

@@ -56,8 +56,8 @@ def search(
             has only lists and ``trials`` is not given, and otherwise to "tpe".
         trials: The number of trials, 20 by default. A grid search tries all combinations instead.
         prune: Stop trials that are worse than the median. This is the default, except in a grid search.
-        metric: The validation metric that ranks the trials: "loss" or "accuracy". It sets
-            ``early_stopping.metric``.
+        metric: The validation metric that ranks the trials, such as "loss", "accuracy", "roc_auc",
+            "macro_f1" or "mae". The first two also set ``early_stopping.metric``.
         parallel: The number of trials at a time. Each has its own peers.
         output: The search's directory; defaults to a new one under ``runs/``.
         resume: The directory of a search to continue, instead of ``recipe`` and ``over``. Pass
@@ -88,18 +88,17 @@ def search(
     elif any(given is not None for given in (recipe, over, data, model, sampler, prune)):
         raise UserError(f"{CALLER}: a resumed search keeps its recipe, data, keys and sampler")
     flags = keyword_flags(CALLER, overrides, search.__kwdefaults__)
-    flags |= {"early_stopping.metric": metric} if metric is not None else {}
     session = SearchSession(SearchResult(source_name(source)), output, resume, parallel)
     with reporting(progress=progress), session.lock:
         if resume is not None:
-            session.resume((), flags, trials)
+            session.resume((), flags, trials, metric)
         else:
             session.check_unused()
             given = RecipeArguments(CALLER, source, data, model, flags)
             with given.open(session.directory, session.lock.track) as (loaded, schema):
                 if schema is not None:
                     raise UserError(f"{CALLER}: pass a data frame or arrays, not a Dataset")
-                session.create(loaded, space, sampler, trials, prune)
+                session.create(loaded, space, sampler, trials, prune, metric)
         session.run(live=progress)
     if session.signals:
         reraise_signal(session.signals[0], "the search", session.directory)

@@ -24,13 +24,14 @@ Groups = dict[str, Sequence[Trial]]
 """The trials that have a score, by the name of their style in `STYLES`."""
 
 
-def draw_plot(trials: Sequence[Trial], space: Space, metric: str) -> bytes:
+def draw_plot(trials: Sequence[Trial], space: Space, metric: str, curve_metric: str) -> bytes:
     """Plot the results of a search's trials, and return the plot as a PNG image.
 
     Args:
         trials: The trials from best to worst. The first must have the status "done".
         space: The searched keys.
-        metric: The name of the validation metric.
+        metric: The name of the trials' scores.
+        curve_metric: The name of the metric in their curves.
 
     Raises:
         NotReady: Matplotlib is not installed.
@@ -49,7 +50,8 @@ def draw_plot(trials: Sequence[Trial], space: Space, metric: str) -> bytes:
         "pruned": [trial for trial in trials if trial.status == "pruned"],
     }
     failed = [trial for trial in trials if trial.status == "failed"]
-    _draw_curves(axes[0], groups, metric)
+    _draw_curves(axes[0], groups, curve_metric)
+    groups["pruned"] = [trial for trial in groups["pruned"] if trial.score is not None]
     for panel, key in zip(axes[1:], space, strict=True):
         _draw_scores(panel, groups, failed, key, space[key], metric)
     handles, labels = axes[1].get_legend_handles_labels()

@@ -28,6 +28,7 @@ class Settings:
         prune: Whether unpromising trials are stopped early.
         workers: The number of workers that determines the default of ``train.microbatches``.
         data: The fingerprint of the recipe's dataset.
+        metric: The validation metric that ranks the trials.
         version: The version of the journal's format.
     """
 
@@ -38,7 +39,8 @@ class Settings:
     prune: bool
     workers: Annotated[int, Field(gt=0)]
     data: str
-    version: Literal[1] = 1
+    metric: str = "loss"
+    version: Literal[2] = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +52,12 @@ class Trial:
         params: The value of each searched key.
         status: "done", "pruned" or "failed", or "unfinished" while the trial has no outcome.
         score: The validation metric of its model. For a pruned trial, it is the metric at the epoch
-            when it was pruned.
+            when it was pruned, or None if the metric is not computed after each epoch.
         loss: The validation loss of its model, which breaks ties.
         epochs: Completed epochs.
         seconds: Training time.
         error: Why it failed.
-        curve: The validation metric by epoch, for only the epochs that `is_compared` selects.
+        curve: The recipe's `early_stopping.metric` by epoch, for the epochs that `is_compared` selects.
         test: The test metrics of its model. Only those of the best trial are ever shown.
     """
 

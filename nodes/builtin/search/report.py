@@ -34,6 +34,7 @@ class SearchResult:
             and ``error``.
         best: The row of the best trial that is done, or None.
         test_metrics: The metrics of the best trial's model on the test data.
+        warnings: The keys that had little or no effect, one line each.
         settings: The best trial's recipe with all defaults filled in, or None.
         output: The search's directory.
         recipe_file: Path of the best trial's recipe, or None.
@@ -51,6 +52,7 @@ class SearchResult:
     trials: list[dict[str, Any]] = field(default_factory=list)
     best: dict[str, Any] | None = None
     test_metrics: dict[str, float] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
     settings: dict[str, object] | None = None
     output: str | None = None
     recipe_file: str | None = None
@@ -60,7 +62,8 @@ class SearchResult:
     resume: str | None = None
 
     def __repr__(self) -> str:
-        return "\n".join([f"<SearchResult {self.output}: {self.status}>", *format_table(self)])
+        title = f"<SearchResult {self.output}: {self.status}>"
+        return "\n".join([title, *format_table(self), *self.warnings])
 
     @cached_property
     def model(self) -> TrainedModel:

@@ -54,7 +54,8 @@ class SearchRunner:
 
     def __post_init__(self) -> None:
         trials, seed = self.journal.trials.values(), self.variants.recipe.seed
-        self._study = Study(self.settings, trials, maximize=self.variants.maximize, seed=seed)
+        maximize, rise = self.variants.maximize, self.variants.curves_rise
+        self._study = Study(self.settings, trials, maximize=maximize, seed=seed, curves_rise=rise)
         self._directory = self.journal.path.parent
         self._waiting = [one for one in trials if one.status == "unfinished"]
         self._slots = min(self.parallel, self.settings.trials - len(trials) + len(self._waiting))
@@ -129,6 +130,7 @@ class SearchRunner:
             trial,
             recipe,
             trial_directory(self._directory, trial.number),
+            self.settings.metric,
             on_score=lambda one, epoch, score: send(lambda: self._judge(one, epoch, score)),
             on_message=lambda one, text: send(lambda: self.display.relay(one.trial, text)),
             on_end=lambda one: send(lambda: self._finish(slot, one)),

@@ -15,6 +15,7 @@ from nodes.builtin.search.attempt import TRIALS_DIR, trial_directory
 from nodes.builtin.search.display import Display
 from nodes.builtin.search.journal import JOURNAL_FILE, Journal
 from nodes.builtin.search.plot import draw_plot
+from nodes.builtin.search.ranking import EPOCH_METRICS, find_dense_only_keys, find_idle_keys
 from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
 from nodes.builtin.search.report import SearchResult, format_csv, format_score, row_of
 from nodes.builtin.search.runner import SearchRunner
@@ -22,6 +23,7 @@ from nodes.builtin.search.space import Space, count_points, grid_point, probe_po
 from nodes.builtin.search.variants import (
     TrialRecipes,
     check_keys,
+    override,
     resumed_recipe,
     with_validation,
 )
@@ -99,31 +101,42 @@ class SearchSession:
         sampler: str | None,
         trials: int | None,
         prune: bool | None,
+        metric: str | None,
     ) -> None:
         """Start a new search: load the data, validate the values to try, and create the journal.
 
-        ``sampler``, ``trials`` and ``prune`` may be None, which selects their defaults.
+        ``sampler``, ``trials``, ``prune`` and ``metric`` may be None, which selects their defaults.
 
         Raises:
             UserError: The search, its data or one of its points is invalid.
         """
         chosen, count = choose_sampler(space, sampler, trials)
-        _check_recipe(recipe, space)
+        if metric in EPOCH_METRICS:
+            recipe = override(recipe, {"early_stopping.metric": metric})
+        _check_recipe(recipe, space, metric)
         recipe = with_validation(with_peer_per_gpu(recipe))
         workers = recipe.cluster.max_workers or recipe.cluster.worker_count
-        variants = TrialRecipes(recipe, workers)
+        variants = TrialRecipes(recipe, workers, metric)
         size = count_points(space)
         every = (grid_point(space, index) for index in range(count))
         for point in every if count == size else probe_points(space):
             variants.build(point)
         prune = prune if prune is not None else chosen != "grid"
         data = variants.dataset.fingerprint()
-        settings = Settings(recipe.dump_explicit(), space, chosen, count, prune, workers, data)
+        settings = Settings(
+            recipe.dump_explicit(), space, chosen, count, prune, workers, data, variants.metric
+        )
         self.lock.track(self._journal.path)
         self._journal.append(settings)
         self._prepared = settings, variants
 
-    def resume(self, sets: Sequence[str], flags: Mapping[str, object], trials: int | None) -> None:
+    def resume(
+        self,
+        sets: Sequence[str],
+        flags: Mapping[str, object],
+        trials: int | None,
+        metric: str | None,
+    ) -> None:
         """Continue an earlier search from its journal.
 
         ``trials`` may raise its total number of trials.
@@ -133,13 +146,17 @@ class SearchSession:
         """
         settings = self._journal.read()
         recipe = resumed_recipe(settings.recipe, sets, flags)
-        _check_recipe(recipe, settings.space)
+        if metric not in (None, settings.metric):
+            raise UserError(
+                f"--metric {metric}: this search ranks by {settings.metric}: start a new one"
+            )
+        _check_recipe(recipe, settings.space, settings.metric)
         self.result.recipe = recipe.name
         wanted = settings.trials if trials is None else trials
         _, count = choose_sampler(settings.space, settings.sampler, wanted)
         if count < len(self._journal.trials):
             raise UserError(f"--trials {trials}: {len(self._journal.trials)} have already started")
-        variants = TrialRecipes(recipe, settings.workers)
+        variants = TrialRecipes(recipe, settings.workers, settings.metric)
         if variants.dataset.fingerprint() != settings.data:
             raise UserError(
                 f"{variants.dataset.name}: the data has changed since the search began, so the "
@@ -164,8 +181,8 @@ class SearchSession:
         if self._prepared is None:
             raise ValueError("create or resume the search first")
         (settings, variants), journal = self._prepared, self._journal
-        recipe, maximize = variants.recipe, variants.maximize
-        self.result.metric = metric = recipe.early_stopping.metric
+        metric, maximize = settings.metric, variants.maximize
+        self.result.metric = metric
         self.result.keys = list(settings.space)
         self._announce(settings, variants)
         display = Display(settings.trials, metric, maximize=maximize, live=live)
@@ -203,9 +220,12 @@ class SearchSession:
         echo(
             f"{settings.sampler} search in {self.directory}: {pluralize(settings.trials, 'trial')}"
             + (f" ({self._ended} finished)" if self._ended else "")
-            + f", {self._parallel} at a time, ranked by validation {recipe.early_stopping.metric}"
+            + f", {self._parallel} at a time, ranked by validation {settings.metric}"
             + (", with pruning" if settings.prune else "")
         )
+        self.result.warnings = find_dense_only_keys(recipe, settings.space)
+        for line in self.result.warnings:  # now, while the user can still save the time
+            echo(line)
         if recipe.consistency != "bsp":
             echo(f"{recipe.consistency} depends on timing, so a recipe's score varies between runs")
 
@@ -213,6 +233,7 @@ class SearchSession:
         result, recipe = self.result, variants.recipe
         trials = ranked(self._journal.trials.values(), maximize=variants.maximize)
         result.trials = list(map(row_of, trials))
+        result.warnings += find_idle_keys(trials, settings.space)
         if self._ended < settings.trials:
             words = ["paramserver", "search", "--resume", str(self.directory)]
             words += ["--parallel", str(self._parallel), *count_options(recipe.cluster)]
@@ -222,7 +243,9 @@ class SearchSession:
                 result.table_file = self._write(TABLE_FILE, format_csv(result).encode())
             if trials and trials[0].status == "done":
                 self._write_best(trials[0], variants)
-                plot = draw_plot(trials, settings.space, recipe.early_stopping.metric)
+                plot = draw_plot(
+                    trials, settings.space, settings.metric, recipe.early_stopping.metric
+                )
                 result.plot_file = self._write(PLOT_FILE, plot)
             self._write(RESULT_FILE, result.to_json().encode() + b"\n")
         except NotReady as error:
@@ -264,9 +287,9 @@ def record_error(result: SearchResult) -> Iterator[None]:
         raise
 
 
-def _check_recipe(recipe: Recipe, space: Space) -> None:
+def _check_recipe(recipe: Recipe, space: Space, metric: str | None) -> None:
     if recipe.cluster.zookeeper.address is not None:
         raise UserError(
             "cluster.zookeeper.address: each trial of a search starts its own peers: remove the key"
         )
-    check_keys(recipe, space)
+    check_keys(recipe, space, metric)

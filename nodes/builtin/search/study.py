@@ -36,6 +36,7 @@ class Study:
         settings: The search's settings.
         trials: The trials that the search has recorded so far.
         maximize: True if higher scores are better.
+        curves_rise: True if higher values in the trials' curves are better; by default ``maximize``.
         seed: Seeds the sampler.
 
     Raises:
@@ -43,7 +44,13 @@ class Study:
     """
 
     def __init__(
-        self, settings: Settings, trials: Iterable[Trial], *, maximize: bool, seed: int
+        self,
+        settings: Settings,
+        trials: Iterable[Trial],
+        *,
+        maximize: bool,
+        seed: int,
+        curves_rise: bool | None = None,
     ) -> None:
         self._optuna = optuna = import_optional("optuna", "a search", "search")
         self._settings, self._seed = settings, seed
@@ -51,6 +58,9 @@ class Study:
         self._open: dict[int, tuple[Any, set[int]]] = {}
         self._tried: set[str] = set()
         self._count = 0
+        self._sign = (
+            1 if curves_rise in (None, maximize) else -1
+        )  # Optuna has one direction for both
         with self._quiet():
             self._study = optuna.create_study(
                 direction="maximize" if maximize else "minimize",
@@ -145,7 +155,7 @@ class Study:
         asked, reported = self._open[number]
         if epoch not in reported:  # a restarted run repeats epochs
             reported.add(epoch)
-            asked.report(score, epoch)
+            asked.report(self._sign * score, epoch)
 
     def _distribution(self, dimension: Dimension) -> Any:
         kinds = self._optuna.distributions

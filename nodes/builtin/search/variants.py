@@ -13,6 +13,7 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_tabular_schema
 from nodes.builtin.recipe.config import OPERATIONAL_SECTIONS, Recipe
 from nodes.builtin.recipe.loading import load_recipe
+from nodes.builtin.search.ranking import EPOCH_METRICS, check_metric, is_maximized
 from nodes.builtin.search.space import Point, format_point
 from nodes.errors import InvalidPoint
 from nodes.run import flatten, restorable_keys
@@ -29,7 +30,6 @@ FEATURE_KEYS = (
 """The keys of ``data`` that leave the validation rows and their labels as they are."""
 LOSS_KEYS = ("model.loss", "model.outputs", "train.class_weights")
 """The keys that define the validation loss."""
-METRICS = ("loss", "accuracy")
 METRIC_KEYS = ("early_stopping.metric", "early_stopping.mode")
 FIXED_KEYS = ("name", "train.max_restarts", *OPERATIONAL_SECTIONS)
 
@@ -84,8 +84,11 @@ def resumed_recipe(
     return recipe
 
 
-def check_keys(recipe: Recipe, keys: Iterable[str]) -> None:
-    """Raise `UserError` for a key whose values cannot be compared by the validation metric."""
+def check_keys(recipe: Recipe, keys: Iterable[str], metric: str | None = None) -> None:
+    """Raise `UserError` for a key whose values cannot be compared by the validation metric.
+
+    ``metric`` defaults to the recipe's `early_stopping.metric`.
+    """
     for key in keys:
         if key in ("model", "train", "data", "early_stopping"):
             raise UserError(f"--over {key}: is a whole section: name one of its keys")
@@ -93,7 +96,7 @@ def check_keys(recipe: Recipe, keys: Iterable[str]) -> None:
             raise UserError(f"--over {key}: does not change the model: use --set for one value")
         if _is_within(key, METRIC_KEYS):
             raise UserError(f"--over {key}: all trials are ranked by one metric: use --metric")
-        if _is_within(key, LOSS_KEYS) and recipe.early_stopping.metric == "loss":
+        if _is_within(key, LOSS_KEYS) and (metric or recipe.early_stopping.metric) == "loss":
             raise UserError(
                 f"--over {key}: changes the loss itself, so the trials' losses cannot be compared: "
                 "for classification, add --metric accuracy"
@@ -122,26 +125,36 @@ class TrialRecipes:
     Args:
         recipe: The recipe to vary, which must have validation data.
         workers: See `nodes.builtin.search.records.Settings`.
+        metric: The metric that ranks the trials; by default the recipe's `early_stopping.metric`.
 
     Attributes:
         recipe: The recipe that the trials vary.
         dataset: The recipe's dataset.
-        maximize: True if higher values of its validation metric are better.
+        metric: The metric that ranks the trials.
+        maximize: True if higher values of `metric` are better.
+        curves_rise: True if higher values of the metric that prunes trials are better.
 
     Raises:
-        UserError: The data is invalid.
+        UserError: The data is invalid, or does not define the metric.
     """
 
-    def __init__(self, recipe: Recipe, workers: int) -> None:
+    def __init__(self, recipe: Recipe, workers: int, metric: str | None = None) -> None:
         self.recipe, self._workers = recipe, workers
         stopping = recipe.early_stopping
-        self.maximize = EarlyStoppingSpec(metric=stopping.metric, mode=stopping.mode).maximizes
+        self.metric = metric or stopping.metric
+        self.curves_rise = EarlyStoppingSpec(metric=stopping.metric, mode=stopping.mode).maximizes
+        self.maximize = (
+            self.curves_rise if self.metric == stopping.metric else is_maximized(self.metric)
+        )
         self.dataset = _load(recipe)
         self._latest = _data_key(recipe), self.dataset
-        if stopping.metric not in METRICS:
-            raise UserError(f"--metric {stopping.metric}: use {' or '.join(METRICS)}")
-        if stopping.metric == "accuracy" and self.dataset.task != "classification":
-            raise UserError(f"--metric accuracy: a {self.dataset.task} task has none: use loss")
+        if stopping.metric not in EPOCH_METRICS:
+            raise UserError(
+                f"early_stopping.metric: use {' or '.join(EPOCH_METRICS)}; --metric "
+                f"{stopping.metric} ranks the trials by another metric"
+            )
+        for name in dict.fromkeys((stopping.metric, self.metric)):
+            check_metric(name, self.dataset)
 
     def build(self, point: Point) -> tuple[Recipe, Dataset]:
         """Return the recipe and the dataset for a point of the search space.

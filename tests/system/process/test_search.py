@@ -9,10 +9,12 @@ import shlex
 import signal
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
 
 import paramserver
+from paramserver.errors import UserError
 from tests.harness.process import ROOT, THROTTLED_ENV, Hold, Running, run
 from tests.harness.searches import check_finished, training
 
@@ -88,3 +90,31 @@ def test_python_search_prunes_a_trial_that_cannot_learn(tmp_path: Path) -> None:
         == found.test_metrics["accuracy"]
     )
     assert paramserver.search(resume=tmp_path / "out").trials == found.trials
+
+
+def test_a_sparse_search_ranks_by_roc_auc_and_names_the_key_that_matters(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
+    users, items = rng.integers(0, 40, (2, 1000))
+    clicks = (rng.normal(size=40)[items] + rng.normal(0, 0.5, 1000) > 0).astype(int)
+    path = tmp_path / "clicks.csv"
+    pd.DataFrame({"user_id": users, "item_id": items, "click": clicks}).to_csv(path, index=False)
+    found = paramserver.search(
+        path,
+        {"train.learning_rate": [1e-9, 1e-5]},
+        metric="roc_auc",
+        data__sparse=True,
+        epochs=2,
+        peers=1,
+        device="numpy",
+        output=tmp_path / "out",
+    )
+    assert (found.status, found.metric) == ("done", "roc_auc")
+    scores = [row["score"] for row in found.trials]
+    assert 1 > scores[0] >= scores[1] > 0.8
+    assert found.test_metrics["roc_auc"] > 0.8
+    unreached, idle = found.warnings
+    assert "model.layers.0.optimizer.learning_rate" in unreached
+    assert "less than 0.1%" in idle
+    assert paramserver.search(resume=tmp_path / "out").trials == found.trials
+    with pytest.raises(UserError, match="ranks by roc_auc"):
+        paramserver.search(resume=tmp_path / "out", metric="loss")
