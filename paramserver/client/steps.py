@@ -7,6 +7,7 @@ collects the slices' sums of squares, and sends the norm back in a second reques
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -21,6 +22,7 @@ from paramserver.config import Rows, global_norm
 from paramserver.errors import DeadlineExceeded
 from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
+from paramserver_kernels.engine.magnitude import BOUND
 
 MAX_SUMS_BYTES = 64 * 1024 * 1024
 """The maximum bytes of partial sums in one request, which keeps it below the frame limit.
@@ -41,6 +43,7 @@ class PartialSum(NamedTuple):
         weight: The sum of the microbatches' weights, added in the same order. None means
             ``examples``.
         rows: The summed row gradients for each sparse table, added in the same order.
+        norm: An upper bound on the Euclidean norm of ``values``, if they are known to be finite.
     """
 
     microbatches: Span
@@ -49,6 +52,7 @@ class PartialSum(NamedTuple):
     weight: float | None = None
     rows: Rows = ()
     encoded: Encoded | None = None
+    norm: float | None = None
 
 
 @dataclass
@@ -125,6 +129,7 @@ class StepPush:
             learning_rate=learning_rate,
             rows_checked=rows_checked,
             encoded=any(partial.encoded is not None for partial in sums),
+            bound=_bound(sums),
         )
         self._rows = [RowPayload(table, s.rows, spec.slices) for s in self._sums if s.rows]
         self._bounded = False
@@ -250,6 +255,12 @@ class StepPush:
             self.result.duplicates += reply.duplicates
             self.result.slices += len(refs) - reply.duplicates
         return reply
+
+
+def _bound(sums: Sequence[PartialSum]) -> float | None:
+    """Return an upper bound on the Euclidean norm of all ``sums``, if each has a finite one."""
+    bound = sum([math.inf if partial.norm is None else partial.norm for partial in sums], 0.0)
+    return float(bound) if 0 <= bound < BOUND else None
 
 
 def body_for(call: GroupCall, gradient: Floats | Encoded) -> memoryview:

@@ -302,6 +302,8 @@ class PushSums(RequestMessage[PushSumsReply]):
             this token. The shard replies `NotStaged` if it lacks that body.
         handed: If not 0, the worker has also given the body to the slice's first backup, in a
             `StageSums` with this token. The primary then need not send it there.
+        bound: If given, the worker has found the dense sums finite, with at most this Euclidean norm.
+            The shard relies on it only if it reads them in the worker's own memory.
     """
 
     body_by_reference = True
@@ -323,6 +325,7 @@ class PushSums(RequestMessage[PushSumsReply]):
     encoded: bool = False
     staged: Count = 0
     handed: Count = 0
+    bound: Magnitude | None = None
 
 
 @message(75)

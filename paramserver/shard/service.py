@@ -565,6 +565,8 @@ class Shard:
         table, slices = self._find(request, message.table, message.slices)
         counts = [subtree.rows for subtree in message.subtrees]
         values, rows = self._pushed(request, table, slices, counts, decoded)
+        if message.bound is not None and request.by_reference and decoded is None:
+            return self._accept_sums(request, values, rows, message.bound, arrived)
         if values.size > MAX_INLINE_NORM_SIZE and decoded is None:  # see `Applier.decode_push`
             return self._push_large_sums(request, values, rows, arrived)
         return self._accept_sums(request, values, rows, euclidean_norm(values), arrived)

@@ -113,6 +113,8 @@ class StepResult:
             number of tokens; may be 0. None means ``examples``. A step's gradient is divided by its
             summed weight.
         rows: The gradient of each sparse table that has one, by name, summed like the dense gradient.
+        norm: The Euclidean norm of the update to be pushed, if a `CheckedCompute` has measured it in
+            host memory. A shard that reads this same memory then does not check it again.
 
     In training, ``weight`` requires BSP with an optimizer on the shards.
     """
@@ -123,6 +125,7 @@ class StepResult:
     measured: bytes = b""
     weight: float | None = None
     rows: Mapping[str, RowGradient] = field(default_factory=dict)
+    norm: float | None = field(default=None, compare=False)
 
     def __add__(self, other: StepResult) -> StepResult:
         """Combine the results of two minibatches.

@@ -1,11 +1,15 @@
+import weakref
+
 import numpy as np
 import pytest
 
 from paramserver_kernels import optimizer as optimizers
+from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.magnitude import BOUND
 from paramserver_kernels.errors import KernelError, NotFinite
 from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.opencl.optimizer import OptimizerKernel
 from paramserver_kernels.optimizer import (
     OPTIMIZERS,
     OptimizerRunner,
@@ -351,3 +355,21 @@ def test_fifty_steps_match_pytorch(engine: Engine, name: str) -> None:
         optimizer.step()
     expected = theirs.detach().numpy()
     np.testing.assert_allclose(weights, expected, atol=1e-5 * np.abs(expected).max())
+
+
+def test_kept_buffers_see_new_contents_and_keep_no_array_alive(
+    opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if opencl.info.type != "cpu":
+        pytest.skip("non-CPU devices always use the reference")
+    kernel = OptimizerKernel(opencl.device, OptimizerSpec("sgd"))
+    memory = np.zeros((3, 50_000), np.float32)
+    kernel.apply([Update(memory[0], memory[1], (), memory[2], 1.0, 1.0, 1)], opencl.wait)
+    if opencl.info.platform == POCL:
+        monkeypatch.setattr(opencl.device, "host_buffer", None)
+    memory[0], memory[2] = 5, 2
+    kernel.apply([Update(memory[0], memory[1], (), memory[2], 1.0, 1.0, 1)], opencl.wait)
+    assert (memory[1] == 3).all()
+    reference = weakref.ref(memory)
+    del memory
+    assert reference() is None

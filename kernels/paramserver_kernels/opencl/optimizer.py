@@ -1,13 +1,15 @@
 """The fused optimizer kernel, for device arrays and for host memory."""
 
+import ctypes
 from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 
 import numpy as np
 from pyopencl import cltypes
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
-from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.engine.optimizer import (
     OPTIMIZERS,
     CoefficientCache,
@@ -27,6 +29,9 @@ WAIT_COST_IN_LAUNCHES = 3
 
 The unit is a launch that the host does not wait for.
 """
+
+MAX_KEPT_BUFFERS = 2048
+"""The number of zero-copy buffers that an `OptimizerKernel` keeps, for about 128 slices with Adam."""
 
 _NULL: BufferRef = (None, 0)
 
@@ -127,6 +132,7 @@ class OptimizerKernel:
         self._buffers: list[object] = []
         self._max_magnitudes = np.zeros(0, np.uint32)
         self._max_buffer: object = None
+        self._buffer_at = lru_cache(MAX_KEPT_BUFFERS)(partial(_buffer_at, device))
 
     def apply(self, updates: Sequence[Update], wait: Callable[[], None]) -> int:
         """Enqueue all updates, and call `wait` once to wait for them.
@@ -167,15 +173,13 @@ class OptimizerKernel:
         if size == 0:
             return
         device = self._device
-        in_place = update.out is update.weights or _same_address(update.out, update.weights)
-        weights = device.host_buffer(update.weights, writable=in_place, caller_owned=True)
-        out = weights if in_place else device.host_buffer(update.out, caller_owned=True)
-        gradient = device.host_buffer(update.gradient, writable=False, caller_owned=True)
-        state = [device.host_buffer(array, caller_owned=True) for array in update.state]
-        old = [device.host_buffer(a, writable=False, caller_owned=True) for a in update.old_state]
-        addend = None
-        if update.addend is not None:
-            addend = device.host_buffer(update.addend, writable=False, caller_owned=True)
+        in_place = update.out is update.weights or _address(update.out) == _address(update.weights)
+        weights = self._buffer(update.weights, writable=in_place)
+        out = weights if in_place else self._buffer(update.out, writable=True)
+        gradient = self._buffer(update.gradient, writable=False)
+        state = [self._buffer(array, writable=True) for array in update.state]
+        old = [self._buffer(array, writable=False) for array in update.old_state]
+        addend = None if update.addend is None else self._buffer(update.addend, writable=False)
         self._program.enqueue(
             (weights, 0),
             (out, 0),
@@ -191,6 +195,25 @@ class OptimizerKernel:
             device.map_for_host(buffer, size)
         self._buffers += [weights, out, gradient, addend, *state, *old]
 
+    def _buffer(self, array: np.ndarray, *, writable: bool) -> object:
+        """Return a zero-copy buffer for a contiguous array, which the caller keeps alive until `wait`.
 
-def _same_address(a: np.ndarray, b: np.ndarray) -> bool:
-    return bool(a.__array_interface__["data"][0] == b.__array_interface__["data"][0])
+        A shard's updates rotate through the same memory. On PoCL a buffer is only an address, so it is
+        kept for whichever array is there next. Other runtimes may keep a copy of the contents.
+        """
+        if self._device.info.platform == POCL:
+            return self._buffer_at(_address(array), array.nbytes, writable)
+        return self._device.host_buffer(array, writable=writable, caller_owned=True)
+
+
+def _buffer_at(device: DeviceContext, address: int, size: int, writable: bool) -> object:
+    """Return a buffer for `size` bytes at `address`, without a reference to the array that is there.
+
+    Such a reference would keep the array's memory from returning to its pool.
+    """
+    memory = np.frombuffer((ctypes.c_char * size).from_address(address), np.uint8)
+    return device.host_buffer(memory, writable=writable, caller_owned=True)
+
+
+def _address(array: np.ndarray) -> int:
+    return int(array.__array_interface__["data"][0])

@@ -32,7 +32,7 @@ from paramserver.base import Floats
 from paramserver.training import RowGradient, StepResult, Transfers
 from paramserver_kernels.engine.arrays import Array, StagingArray
 from paramserver_kernels.engine.interface import Engine, Replay
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
 
@@ -518,8 +518,13 @@ class Learner:
         self._engine.wait()
         stats = self._stats.host[:steps].tolist()  # NumPy is slow on so few numbers
         loss = sum(head[0] for step in stats for head in step)
-        proven = square_sum is not None and math.isfinite(square_sum.host[0])
-        finite = math.isfinite(loss) and (pushed is None or proven or is_finite(pushed))
+        norm = None
+        if square_sum is not None and math.isfinite(square_sum.host[0]):
+            # A GPU has measured its own copy, so the shards check what has arrived on the host.
+            norm = math.sqrt(square_sum.host[0]) if self._engine.info.type == "cpu" else None
+        elif pushed is not None:
+            norm = euclidean_norm(pushed)
+        finite = math.isfinite(loss) and not (norm is not None and math.isnan(norm))
         sums, second = {"loss": loss}, sum(step[0][1] for step in stats)
         stage = None if position is None else self._stage_at(position)
         if stage is None:
@@ -527,4 +532,4 @@ class Learner:
                 sums["accuracy"] = second / self._model.positions
         elif self._pretraining is not None and self._pretraining.stages[stage].is_binary:
             sums["pseudo_likelihood"] = -second  # the kernel sums the negative log
-        return StepResult(examples, sums, finite)
+        return StepResult(examples, sums, finite, norm=norm)

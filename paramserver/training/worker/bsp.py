@@ -451,7 +451,7 @@ class BspTrainer(Trainer):
             raise _NotFinite
         done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight)
         self.reporter.pending.microbatches.append(done)
-        return PartialSum(subtree, result.examples, out, result.weight, rows)
+        return PartialSum(subtree, result.examples, out, result.weight, rows, norm=result.norm)
 
     def _adopt_ahead(self, window: Window, info: MicrobatchInfo) -> _Ahead | None:
         """Take over the microbatch that was started ahead if it is the one to compute, or drop it."""
@@ -608,7 +608,8 @@ def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
         first, second = (s.examples if s.weight is None else s.weight for s in (left, right))
         weight = first + second
     rows = tuple(map(add_blocks, left.rows, right.rows))
-    return PartialSum(subtree, left.examples + right.examples, left.values, weight, rows)
+    norm = None if left.norm is None or right.norm is None else left.norm + right.norm
+    return PartialSum(subtree, left.examples + right.examples, left.values, weight, rows, norm=norm)
 
 
 def _add(total: Floats, addend: Floats) -> bool:

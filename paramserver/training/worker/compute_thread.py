@@ -29,7 +29,7 @@ from paramserver.training.task import (
 )
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.rows import RowCall, RowFetcher
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.engine.magnitude import euclidean_norm
 
 log = logging.getLogger(__name__)
 
@@ -266,9 +266,10 @@ class ComputeThread:
         Each shard sees only its part of an update. If the check were left to the shards, those with
         a finite part would apply it.
         """
-        if self._checks_finite or not result.finite or await self.run(is_finite, update):
+        if self._checks_finite or not result.finite:
             return result
-        return replace(result, finite=False)
+        norm = await self.run(euclidean_norm, update)
+        return replace(result, finite=not math.isnan(norm), norm=norm)
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""

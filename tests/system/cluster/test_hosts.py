@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ import pytest
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker import learner
 from paramserver.base.arrays import Floats
+from paramserver.shard import service
 from paramserver.shard.dense.staging import Staging
 from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicator import Replicator
@@ -221,6 +223,17 @@ async def test_staged_slices_of_a_poisoned_gradient_change_nothing(
     async with training(recipe, tmp_path, poisoned, both=3, hosts=3) as (_, task):
         assert await weights_of(task) == train_reference(recipe, MICROBATCHES).tobytes()
     assert arrived.is_set()
+
+
+@pytest.mark.parametrize("hosts", [1, 2])
+async def test_shard_checks_a_gradient_again_only_if_it_was_copied(
+    hosts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recipe, checked = recipe_with(PLAIN), Mock(wraps=service.euclidean_norm)
+    monkeypatch.setattr(service, "euclidean_norm", checked)
+    async with training(recipe, tmp_path, both=hosts, hosts=hosts) as (_, task):
+        assert await weights_of(task) == train_reference(recipe, MICROBATCHES).tobytes()
+    assert any(call.args[0].size for call in checked.call_args_list) == (hosts > 1)
 
 
 async def test_mismatch_falls_back_to_the_full_state_and_shows_in_health(
