@@ -338,7 +338,7 @@ class StageSumsReply:
 @message(74)
 class StageSums(RequestMessage[StageSumsReply]):
     """Send a replica the body of a `PushSums` for one slice, before that push; see
-    `paramserver.shard.dense.staging`.
+    `paramserver.shard.dense.sums.Staging`.
 
     ``token`` is different for each set of sums that a worker computes.
     """

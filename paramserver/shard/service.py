@@ -34,9 +34,8 @@ from paramserver.shard import loading, replies
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly
-from paramserver.shard.dense.staging import Staging
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
-from paramserver.shard.dense.sums import HeldBodies, HeldBody
+from paramserver.shard.dense.sums import HeldBodies, HeldBody, Staging
 from paramserver.shard.messages import (
     Evict,
     EvictReply,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from paramserver.config import TableSpec
 from paramserver.errors import BadMessage, Moved, UnknownTable
-from paramserver.shard.dense.staging import Staging
+from paramserver.shard.dense.sums import Staging
 from paramserver.shard.messages import PushedSlice, SliceRef
 from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.slice import Slice

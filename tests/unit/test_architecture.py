@@ -37,7 +37,7 @@ SANS_IO = (
     "paramserver.shard.dedup",
     "paramserver.shard.dense.payloads",
     "paramserver.shard.dense.pushes",
-    "paramserver.shard.dense.staging",
+    "paramserver.shard.dense.sums",
     "paramserver.shard.dense.update_ops",
     "paramserver.shard.pinning",
     "paramserver.shard.jobs",

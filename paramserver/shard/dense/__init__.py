@@ -5,9 +5,8 @@ and `paramserver.shard.service` handles the requests. Start reading at `steps` f
 for SSP and ASP.
 
     steps        accepts the partial sums of a BSP step, and applies the step
-    sums         holds a slice's partial sums, and adds them in a fixed order
+    sums         holds the staged and the pushed sums, and adds them in a fixed order
     payloads     turns a step's total into new weights, rows, a mean or a solver's gradient
-    staging      holds the sums that a worker sends while it is still computing
     pushes       applies an SSP or ASP push exactly once
     update_ops   turns a gradient into optimizer operations, for all consistency models
 """

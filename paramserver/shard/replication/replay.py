@@ -24,7 +24,7 @@ import numpy as np
 from paramserver.base import Floats, PeerId, Span
 from paramserver.config import children
 from paramserver.errors import BadMessage, OutOfMemory
-from paramserver.shard.dense.staging import Staging
+from paramserver.shard.dense.sums import Staging
 from paramserver.shard.dense.update_ops import Change, update_ops
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.memory import allocate_resident

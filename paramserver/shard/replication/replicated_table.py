@@ -13,7 +13,7 @@ from paramserver.base import Clock, Floats, PeerId
 from paramserver.cluster import Batch, Position, ReplicaRole, TableEntry
 from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
-from paramserver.shard.dense.staging import Staging
+from paramserver.shard.dense.sums import Staging
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.replication.messages import (

@@ -5,9 +5,9 @@ The numerical work is not here: a `paramserver.training.task.Compute` does it.
 - `role` opens the device and joins one run after another.
 - `loop` executes the scheduler's assignments in one run. Start reading there.
 - `bsp`, `ranges` (SSP and ASP) and `diloco` are the training loops, and `trainer` is their base class.
-- `overlap` and `remote_push` hide and reduce the transfers of a BSP step between hosts.
+- `overlap` hides the transfers of a BSP step between hosts.
 - `downpour` keeps a worker's own weights between local steps.
-- `reporter` talks to the scheduler. `table`, `prefetch` and `rows` talk to the shards.
+- `reporter` talks to the scheduler. `table`, `shadows`, `prefetch` and `rows` talk to the shards.
 - `compute_thread` calls the `Compute`, and validates what it returns.
 - `speed` and `stopwatch` measure how the worker spends its time.
 """

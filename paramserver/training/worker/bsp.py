@@ -57,9 +57,9 @@ from paramserver.shard import Encoded
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.compute_thread import Examples
 from paramserver.training.worker.overlap import Overlap
-from paramserver.training.worker.remote_push import Overlapped
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
+from paramserver.training.worker.table import Overlapped
 from paramserver.training.worker.trainer import Trainer
 
 log = logging.getLogger(__name__)

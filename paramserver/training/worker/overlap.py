@@ -7,7 +7,7 @@ Without overlap, the link is idle while a worker computes, and the device is idl
   each layer waits only for its own slices. This computation is speculative. If the push does not end
   with exactly these weights, the worker abandons the microbatch and computes it again.
 - During the backward pass, each finished slice of the gradient is staged at its primary; see
-  `paramserver.shard.dense.staging`. The push that follows refers to those slices.
+  `paramserver.shard.dense.sums.Staging`. The push that follows refers to those slices.
 
 Neither changes a result. For example, a model has four slices, and a worker has pushed step 6. When
 slices 0 and 1 of step 7 have arrived, the device computes the first half of the forward pass, and then

@@ -1,4 +1,12 @@
-"""A worker's handle to its run's table: it adds BSP sums and compression to the public handle."""
+"""A worker's handle to its run's table, and its BSP pushes to other hosts.
+
+The handle adds BSP sums and compression to the public one. A push to other hosts spares the link
+wherever it can.
+
+With two replicas, a peer sends its gradient to the other primaries, the sums of its own slices to their
+backups, and its slices' weights to the workers that have no replica on their host. For ``W`` peers and
+``B`` bytes, that is ``2 B (W - 1) / W``, the same as ring all-reduce (Patarasuk and Yuan 2009).
+"""
 
 from __future__ import annotations
 
@@ -8,12 +16,11 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
 
-import numpy as np
-
-from paramserver.base import Floats, PeerId
+from paramserver.base import Floats, PeerId, gather_or_cancel
 from paramserver.client import (
     GroupCall,
     PartialSum,
@@ -22,15 +29,150 @@ from paramserver.client import (
     StepOutcome,
     StepPush,
     TableClient,
+    body_for,
 )
 from paramserver.cluster import STAGED_COPIES, Member
-from paramserver.errors import BadMessage, ParamserverError, ShadowLost
-from paramserver.shard import NO_SHADOW, Bytes, Encoded, ErrorFeedback, SliceCodec, fits_event_loop
-from paramserver.shard.messages import Pull, PullReply, PushSums, SliceRef, StageSums
-from paramserver.training.worker.remote_push import MAX_ORDERING_DELAY, Overlapped, RemotePush
+from paramserver.errors import NotStaged, ParamserverError
+from paramserver.shard import Encoded, ErrorFeedback, SliceCodec
+from paramserver.shard.messages import (
+    Pull,
+    PullReply,
+    PushSums,
+    PushSumsReply,
+    SliceRef,
+    SliceVersion,
+    StageSums,
+)
+from paramserver.shard.replication.messages import PullBackup
+from paramserver.training.worker.shadows import ShadowClient
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 log = logging.getLogger(__name__)
+
+MAX_OPEN_SLICES = 64
+"""The number of slices for whose step a push waits at a time; a connection limits its open requests.
+
+All workers push the slices in the same order, so they cannot wait for each other in a cycle.
+"""
+MAX_ORDERING_DELAY = 0.25
+"""The seconds for which a worker may hold back requests, so that more urgent bytes get its link."""
+
+
+@dataclass(slots=True)
+class Overlapped:
+    """What a push shares with the computations before and after it.
+
+    Attributes:
+        staged: For each slice that was sent ahead, the task that returns its token, or 0 if it failed.
+        on_weights: Called with a slice's index once it has the next step's weights, and with None if
+            weights that were announced in this way may be overwritten.
+    """
+
+    staged: dict[int, asyncio.Task[int]] = field(default_factory=dict)
+    on_weights: Callable[[int | None], None] = lambda _: None
+
+
+class RemotePush(StepPush):
+    """A `StepPush` with one request per slice, in the order in which the forward pass needs them.
+
+    A slice's weights come from a backup if that is on the worker's host and the primary is not. With
+    compression, only replicas on that host return weights, and the worker pulls the other slices.
+
+    Args:
+        host: The worker's host.
+        overlapped: See `Overlapped`.
+        hand_over: Stages a body at the given replica of a slice; see `WorkerTable.stage`.
+    """
+
+    def __init__(
+        self,
+        *arguments: Any,
+        host: str | None,
+        overlapped: Overlapped,
+        hand_over: Callable[[int, int, Sequence[memoryview], Member], Awaitable[int]],
+        **options: Any,
+    ) -> None:
+        super().__init__(*arguments, **options)
+        self._host, self._overlapped, self._hand_over = host, overlapped, hand_over
+        self._staged = overlapped.staged
+        self._unhelpful: set[SliceRef] = set()  # the slices whose backup here has failed to serve
+        self._is_resend = False
+
+    async def _round(self) -> float:
+        if self._is_resend and self._message.norm is None:
+            self._overlapped.on_weights(None)
+        self._is_resend = True
+        window, router = asyncio.Semaphore(MAX_OPEN_SLICES), self._router
+        staging = [task for task in self._staged.values() if not task.done()]
+
+        async def send(index: int) -> None:
+            async with window:
+                # The first layers are finished last, so they may still be being staged. If this host's
+                # slices closed their step now, their replication would compete with them for its link.
+                # Other hosts' slices do not wait, because those hosts' links may be idle already.
+                if staging and router.groups([index])[0].member.host == self._host:
+                    await asyncio.wait(staging, timeout=MAX_ORDERING_DELAY)
+                await router.send_to_all(self._send_group, slices=[index])
+
+        await gather_or_cancel(map(send, sorted(self._open)))
+        return self._held
+
+    async def _request(self, call: GroupCall, message: PushSums) -> PushSumsReply:
+        (ref,), is_near = message.slices, call.group.member.host == self._host
+        members = self._router.source.view.map.members
+        backups = [members[member] for member in self._router.entry.chains[ref.slice][1:]]
+        near = None if is_near else next((m for m in backups if m.host == self._host), None)
+        backup = near if message.return_weights and ref not in self._unhelpful else None
+        if backup is not None or (message.encoded and not is_near):
+            message = replace(message, return_weights=False)
+        if ref not in self._delivered and ref.slice in self._staged:
+            message = replace(message, staged=await self._staged.pop(ref.slice))
+        elif ref not in self._delivered and message.encoded and near and near is backups[0]:
+            body = [body_for(call, one.encoded or one.values) for one in self._sums]
+            message = replace(
+                message, handed=await self._hand_over(ref.slice, message.step, body, near)
+            )
+        call.raise_if_moved()  # a peer that was removed meanwhile would not answer until the timeout
+        try:
+            reply = await super()._request(call, message)
+        except NotStaged:
+            reply = await super()._request(call, replace(message, staged=0))
+        if backup is None or not reply.closed:
+            return reply
+        if versions := await self._pull(call, backup, ref):
+            return replace(reply, versions=versions)
+        if reply.committed > message.step:
+            self._unhelpful.add(ref)
+        # The primary may have died before it replicated the step. As long as the step counts as open,
+        # the push polls the primary, and follows the slice to its next one.
+        return replace(reply, closed=False, squares=[])
+
+    async def _pull(self, call: GroupCall, backup: Member, ref: SliceRef) -> list[SliceVersion]:
+        """Pull a slice's next weights from a backup; return their version, or nothing on failure."""
+        assert self._into is not None
+        router, message = self._router, self._message
+        if router.entry.chain_versions[ref.slice] != ref.chain_version:  # it may have been removed
+            return []
+        try:
+            reply = await router.pool.request(
+                backup.address,
+                PullBackup(message.table, ref, message.step + 1, message.wait),
+                timeout=router.timeout,
+                into=[call.part(self._into.weights)],
+                attempt=call.entry.attempt,
+            )
+        except ParamserverError as error:
+            log.debug("cannot pull slice %s from its backup: %s", ref.slice, error)
+            self._unhelpful.add(ref)
+            return []
+        return reply.versions
+
+    def _record_weights(
+        self, into: PulledTable, indices: Sequence[int], versions: Sequence[SliceVersion]
+    ) -> None:
+        super()._record_weights(into, indices, versions)
+        is_next = versions[0].step == self._message.step + 1
+        self._overlapped.on_weights(indices[0] if is_next else None)
 
 
 class WorkerTable(TableClient):
@@ -211,83 +353,3 @@ class WorkerTable(TableClient):
             rows_checked=True,
         )
         return await push.send(bounded=False)
-
-
-class ShadowClient:
-    """Pulls compressed weights for one worker.
-
-    A shadow is an approximation of a slice that the worker holds and that the shard tracks exactly. The
-    shard sends only the compressed difference between the slice and the worker's shadow.
-    """
-
-    def __init__(self, codec: SliceCodec, runner: CodecRunner, worker: str) -> None:
-        self._codec, self._runner, self._worker = codec, runner, worker
-        self._shadows: dict[int, Floats] = {}
-        self._decoding = asyncio.Lock()  # or many replies would occupy all of the loop's threads
-        self._names = [NO_SHADOW] * len(codec.sizes)
-
-    async def pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
-        """Pull a group of slices in compressed form, and write their approximate values into ``out``.
-
-        ``out`` is the whole table, float32 [size]. If the worker's shadows are lost, the pull is
-        repeated without them.
-        """
-        try:
-            return await self._pull(call, message, out)
-        except ShadowLost:
-            for index in call.group.indices:
-                self._names[index] = NO_SHADOW
-        return await self._pull(call, message, out)
-
-    async def _pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
-        group = call.group
-        bounds, names = self._codec.bounds, [self._names[index] for index in group.indices]
-        sizes = [
-            4 * (bounds[index + 1] - bounds[index])
-            if name == NO_SHADOW
-            else self._codec.sizes[index]
-            for index, name in zip(group.indices, names, strict=True)
-        ]
-        body = np.empty(sum(sizes), np.uint8)
-        message = replace(message, worker=self._worker, shadows=tuple(names))
-        reply = await call.request(message, into=[body.data])
-        if not reply.ready:
-            return reply
-        if len(reply.shadows) != len(names):
-            raise BadMessage(f"{group.member.name} replied for other slices of {message.table!r}")
-        payloads = np.split(body, np.cumsum(sizes)[:-1])
-        await self._advance(group.indices, names, reply.shadows, payloads, out)
-        return reply
-
-    async def _advance(
-        self,
-        indices: Sequence[int],
-        old: Sequence[int],
-        new: Sequence[int],
-        payloads: Sequence[np.ndarray],
-        out: Floats,
-    ) -> None:
-        """Update the shadows from a reply, one slice at a time, and copy them into ``out``.
-
-        Other threads only compute new arrays and never modify one, so it is safe to cancel a pull.
-        """
-        for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
-            async with self._decoding:
-                if old[at] == NO_SHADOW:
-                    shadow = payload.view(np.float32)
-                elif old[at] == self._names[index]:
-                    shadow = await self._advanced(index, payload)
-                else:
-                    raise ShadowLost("another pull has replaced the shadow")
-                self._names[index], self._shadows[index] = new[at], shadow
-                out[slice(*self._codec.bounds[index : index + 2])] = shadow
-                await asyncio.sleep(0)
-
-    async def _advanced(self, index: int, payload: Bytes) -> Floats:
-        shadow = self._shadows[index]
-        if fits_event_loop(len(shadow)):
-            return self._codec.advance(index, shadow, payload)
-        # Not on the compute thread, so that a prefetch still overlaps with computing.
-        return await asyncio.get_running_loop().run_in_executor(
-            None, self._codec.advance, index, shadow, payload, self._runner
-        )

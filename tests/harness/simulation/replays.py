@@ -22,7 +22,7 @@ from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rounds.state import RoundWork
 from paramserver.shard.slice import Slice, SliceState
 from paramserver.shard.table import ShardTable
-from paramserver.training.worker.remote_push import RemotePush
+from paramserver.training.worker.table import RemotePush
 
 FAULT_RATES = 0.0, 0.0, 0.0, 0.02, 0.1, 1.0
 """A seed's fraction of the replays whose result is wrong in the last bit of one element."""

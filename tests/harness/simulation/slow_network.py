@@ -29,7 +29,8 @@ from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.messages import RoundRules
 from paramserver.shard.rounds import state as rounds
 from paramserver.shard.slice import Round, Slice
-from paramserver.training.worker.table import ShadowClient, WorkerTable
+from paramserver.training.worker.shadows import ShadowClient
+from paramserver.training.worker.table import WorkerTable
 from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
 from tests.harness.simulation.controls import RATE_UNIT
 from tests.harness.simulation.faults import TERMINATE, Fault

@@ -12,8 +12,8 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.client.steps import PartialSum, StepOutcome
-from paramserver.shard.dense.staging import Staging
 from paramserver.shard.dense.steps import accept_sums
+from paramserver.shard.dense.sums import Staging
 from paramserver.shard.messages import PushSums
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable

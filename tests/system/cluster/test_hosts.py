@@ -19,14 +19,13 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker import learner
 from paramserver.base.arrays import Floats
 from paramserver.shard import service
-from paramserver.shard.dense.staging import Staging
+from paramserver.shard.dense.sums import Staging
 from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp import BspTrainer
-from paramserver.training.worker.remote_push import RemotePush
-from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.table import RemotePush, WorkerTable
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_reference, until
 from tests.harness.computes import StartTogether
 from tests.system.cluster.test_replicated_rounds import counted

@@ -8,7 +8,7 @@ import numpy as np
 
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.config.spec.table import TableSpec
-from paramserver.shard.dense.staging import MAX_SIZES, MIN_CHARGE, Staging
+from paramserver.shard.dense.sums import MAX_SIZES, MIN_CHARGE, Staging
 from tests.harness.shard import A, B
 
 SIZE = 1 << 16

@@ -17,8 +17,8 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, OptimizerPhase
 from paramserver.errors import BadMessage, NonFinite, Rejected
 from paramserver.rpc.wire.registry import decode, encode
-from paramserver.shard.dense.staging import Staging
 from paramserver.shard.dense.steps import StepWork, unblocked_slices
+from paramserver.shard.dense.sums import Staging
 from paramserver.shard.replication import batching
 from paramserver.shard.replication.batching import OutgoingBatch
 from paramserver.shard.replication.messages import (
