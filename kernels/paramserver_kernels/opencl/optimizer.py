@@ -211,7 +211,7 @@ def _buffer_at(device: DeviceContext, address: int, size: int, writable: bool) -
 
     Such a reference would keep the array's memory from returning to its pool.
     """
-    memory = np.frombuffer((ctypes.c_char * size).from_address(address), np.uint8)
+    memory = np.asarray((ctypes.c_uint8 * size).from_address(address))
     return device.host_buffer(memory, writable=writable, caller_owned=True)
 
 
