@@ -12,7 +12,7 @@ import typer
 
 from paramserver.base import TERMINATION_SIGNALS, echo, name_on_host, new_identity, run_loop
 from paramserver.cli import Lifeline, PeerOptions, cluster_option, exit_by_signal, start_logging
-from paramserver.config import PeerConfig, read_secret, to_options
+from paramserver.config import PeerConfig, read_secret, to_options, without_sets
 from paramserver.errors import UserError
 from paramserver.peer import die_with_launcher, report_startup_progress, run_together
 
@@ -130,7 +130,11 @@ def worker_commands(
         name, device = f"{prefix}-{info.type}{i}", "numpy" if info.type == "numpy" else info.index
         own = {"--name": name, "--device": device, "cluster.host": config.cluster.host}
         own |= {key: port + i for key, port in ports.items() if port}
-        commands[name] = ["worker", *common, *to_options(own)]
+        commands[name] = [
+            "worker",
+            *without_sets(common, [*own, "device.select"]),
+            *to_options(own),
+        ]
     return commands
 
 

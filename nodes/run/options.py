@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 
 from nodes.run.settings import AUTH_FILE, RunSettings
-from paramserver.config import ClusterConfig, Section, to_options
+from paramserver.config import ClusterConfig, Section, merge_flags, to_options
 from paramserver.errors import UserError
 
 PEER_KEYS = {
@@ -38,7 +38,8 @@ def expand_ranges(flags: Mapping[str, object]) -> dict[str, object]:
                     f"--{option} {text}: expected a number or a range, such as 4 or 2:8"
                 )
             expanded[PEER_KEYS[option]] = int(match[1])
-            expanded |= {"cluster.max_workers": int(match[2])} if match[2] else {}
+            if match[2]:
+                expanded = merge_flags([*expanded.items(), ("cluster.max_workers", int(match[2]))])
     return expanded
 
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.base.arrays import Doubles, Floats, aligned, to_scalar
+    from paramserver.base.arrays import Doubles, Floats, aligned, to_builtin, to_scalar
     from paramserver.base.clock import Clock, PauseAwareClock
     from paramserver.base.extras import import_optional
     from paramserver.base.files import (
@@ -119,6 +119,7 @@ if TYPE_CHECKING:
         root_cause,
     )
     from paramserver.base.wording import (
+        describe_repeated,
         describe_shortfall,
         did_you_mean,
         draw_status,

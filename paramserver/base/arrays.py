@@ -1,7 +1,8 @@
-"""Aligned float32 arrays, and conversion of array scalars to Python numbers."""
+"""Aligned float32 arrays, and conversion of arrays to Python numbers and lists."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -24,3 +25,17 @@ def aligned(count: int) -> Floats:
 def to_scalar(value: Any) -> Any:
     """Convert a 0-d NumPy, PyTorch or JAX array to a Python number; return other values as is."""
     return value.item() if getattr(value, "ndim", None) == 0 else value
+
+
+def to_builtin(value: Any) -> Any:
+    """Return a copy of an option's value in which arrays are lists, and their scalars are Python's.
+
+    This applies to anything with a ``tolist`` method, also inside dicts, lists and tuples.
+    """
+    if type(value) in (str, int, float, bool):  # the common case, for speed
+        return value
+    if isinstance(value, Mapping):
+        return {to_builtin(key): to_builtin(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(to_builtin, value))
+    return to_builtin(value.tolist()) if hasattr(value, "tolist") else value

@@ -101,6 +101,11 @@ def did_you_mean(word: str, known: Iterable[str] | Mapping[str, str]) -> str:
     return f" (did you mean {shown[close[0]]}?)" if close else ""
 
 
+def describe_repeated(name: str, ignored: object, used: object) -> str:
+    """Return the warning for an option or a key that the command line gives two different values."""
+    return f"warning: {name} is given twice: using {used!r:.80}, and ignoring {ignored!r:.80}"
+
+
 def echo(text: str) -> None:
     """Print a message for the user to stderr (stdout is reserved for results).
 

@@ -6,6 +6,7 @@ summaries in the tree. Typer renders all help pages.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import gc
 import importlib
@@ -19,7 +20,7 @@ import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from paramserver import __version__
-from paramserver.base import did_you_mean
+from paramserver.base import describe_repeated, did_you_mean, echo
 from paramserver.cli.console import UsageError
 
 
@@ -87,7 +88,7 @@ class Group(NamedTuple):
 
 
 class _Command(TyperCommand):
-    """A command whose help shows flags without a value, and arguments as their metavars."""
+    """A command that warns of repeated options, and whose help shows arguments as metavars."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the parameters, including ``--help``."""
@@ -104,10 +105,27 @@ class _Command(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments. A usage error gets the context, so that it can name the command."""
         try:
+            self._check_repeated_options(ctx, args)
             return super().parse_args(ctx, args)
         except UsageError as error:
             error.ctx = ctx  # type: ignore[attr-defined]
             raise
+
+    def _check_repeated_options(self, ctx: Any, args: list[str]) -> None:
+        """Warn of several values for an option that takes one, since Click keeps only the last."""
+        parser = self.make_parser(ctx)
+        single = [
+            copy.copy(p) for p in self.params if isinstance(p, TyperOption) and not p.multiple
+        ]
+        for option in single:
+            option.multiple = True
+            option.add_to_parser(parser, ctx)
+        given = parser.parse_args(list(args))[0]
+        for option in single:
+            values = given.get(str(option.name), ())
+            for ignored in dict.fromkeys(value for value in values if value != values[-1]):
+                name = "/".join(option.opts + option.secondary_opts)
+                echo(describe_repeated(name, ignored, values[-1]))
 
 
 class _Group(TyperGroup):

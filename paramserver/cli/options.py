@@ -110,7 +110,8 @@ class ClusterOptions:
             return load_peer(file, sets, flags).config
         except ConfigurationError:
             # This raises every error again, except for the lack of a secret.
-            cluster = load_peer(file, sets, {**flags, "cluster.insecure": True}).config.cluster
+            others = [text for text in sets or () if not text.startswith("cluster.insecure")]
+            cluster = load_peer(file, others, {**flags, "cluster.insecure": True}).config.cluster
             default = default_secret_file(cluster.name)
             if default is None or not (may_start or os.path.exists(default)):
                 raise

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from paramserver.base import MAX_MAP_LAG, PeerId, new_identity
+from paramserver.base import MAX_MAP_LAG, PeerId, new_identity, to_scalar
 from paramserver.client.checkpoints import wait_until_loaded
 from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
@@ -406,7 +406,7 @@ async def connect(
             raise UserError(
                 f"invalid address {peer!r:.80}: write host:port, such as 127.0.0.1:7000"
             )
-    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT:
+    if not isinstance(timeout := to_scalar(timeout), int | float) or not 0 < timeout <= MAX_TIMEOUT:
         raise UserError(
             f"timeout must be a positive number of seconds up to {MAX_TIMEOUT:,}, not {timeout!r:.50}"
         )

@@ -9,7 +9,7 @@ from typing import Any
 
 from paramserver.base import new_identity, run_loop
 from paramserver.cluster import Coordinator, connect_observer, is_name
-from paramserver.config import ClusterConfig, PeerConfig, check_join, load, read_secret
+from paramserver.config import ClusterConfig, PeerConfig, check_join, load, merge_flags, read_secret
 from paramserver.errors import UserError
 from paramserver.rpc import Identity, TcpNetwork
 
@@ -47,8 +47,9 @@ def get_run_config(
         paramserver.get_run_config(zookeeper="zk1:2181")["recipe"]["train"]["batch_size"]
         ```
     """
-    flags = {key.replace("__", "."): value for key, value in settings.items()}
-    config = load(PeerConfig, flags=flags | cluster_flags(join, zookeeper, secret_file)).config
+    keys = [(key.replace("__", "."), value) for key, value in settings.items()]
+    flags = merge_flags([*cluster_flags(join, zookeeper, secret_file).items(), *keys])
+    config = load(PeerConfig, flags=flags).config
     if join is None and config.cluster.zookeeper.address is None:
         raise UserError("paramserver.get_run_config: give zookeeper= or join=")
     secret = read_secret(config, join) if join is not None else b""

@@ -50,7 +50,13 @@ if TYPE_CHECKING:
         ManagerName,
         SparkConfig,
     )
-    from paramserver.config.layers import COMMAND_LINE, DEFAULT, to_options
+    from paramserver.config.layers import (
+        COMMAND_LINE,
+        DEFAULT,
+        merge_flags,
+        to_options,
+        without_sets,
+    )
     from paramserver.config.loading import LoadedConfig, list_values, load
     from paramserver.config.secrets import (
         create_secret_file,

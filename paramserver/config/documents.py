@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -52,7 +53,7 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
     kind = "JSON" if json_text else "TOML"
     try:
         text = data.decode()
-        document = json.loads(text) if json_text else tomllib.loads(text)
+        document = json.loads(text, object_pairs_hook=_unique) if json_text else tomllib.loads(text)
     except UnicodeDecodeError as error:
         raise ConfigurationError(f"{name}: not UTF-8 text: {error.reason}") from None
     except RecursionError:
@@ -64,6 +65,14 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
     if is_deeper(document, MAX_DEPTH):
         raise ConfigurationError(f"{name}: nested too deeply")
     return document
+
+
+def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Build a JSON object. Like TOML, refuse a repeated key instead of keeping its last value."""
+    if len(found := dict(pairs)) < len(pairs):
+        name, _ = Counter(name for name, _ in pairs).most_common(1)[0]
+        raise ValueError(f"the key {name!r:.80} is given twice")
+    return found
 
 
 def to_toml(document: Mapping[str, object]) -> str:

@@ -115,3 +115,8 @@ def parse_text(text: str, annotation: object = None) -> object:
         return float(text)
     except ValueError:
         return text
+
+
+def accepts_list(annotation: object) -> bool:
+    """Return True if a field accepts a list of values."""
+    return any(get_origin(kind) in (list, tuple) for kind in _alternatives(annotation))

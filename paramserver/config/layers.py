@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
-from paramserver.config.documents import Key, dotted, leaves, toml_value
+from paramserver.base import to_builtin
+from paramserver.config.documents import Key, dotted, leaves, split_key, toml_value
 from paramserver.config.fields import annotation_at, parse_text, resembles_field
+from paramserver.errors import ConfigurationError
 
 PREFIX = "PARAMSERVER_"
 NESTING = "__"
@@ -41,11 +44,12 @@ class ConfigLayers:
         self._model = model
         self.merged: dict[str, object] = {}
         self._sources: dict[Key, Source] = {}
+        self._options: list[tuple[Key, object]] = []
         self.errors: list[str] = []
 
     def add_document(self, document: Mapping[str, object], name: str) -> None:
         """Start from the values in the configuration file ``name``, which all later layers override."""
-        self.merged = json.loads(json.dumps(document, default=str))
+        self.merged = json.loads(json.dumps(to_builtin(document), default=str))
         for key, _ in leaves(self.merged):
             self._sources[key] = Source(name, f"{name}: {dotted(key)}")
 
@@ -71,11 +75,14 @@ class ConfigLayers:
         self._put_text(key.split("."), value.strip(), Source(COMMAND_LINE, f"--set {key}"))
 
     def _put_text(self, parts: list[str], text: str, source: Source) -> None:
-        key: Key = tuple(int(part) if part.isdecimal() else part for part in parts)
+        key = split_key(".".join(parts))
         self.put(key, parse_text(text, annotation_at(self._model, key)), source)
 
     def put(self, key: Key, value: object, source: Source) -> None:
         """Set one value, creating its parent sections as needed. List elements must already exist."""
+        value = to_builtin(value)
+        if source.origin == COMMAND_LINE:
+            self._options += leaves(to_builtin(value), key)  # a copy: later keys change `value`
         target: Any = self.merged
         for depth, part in enumerate(key[:-1]):
             if isinstance(target, list):
@@ -100,6 +107,22 @@ class ConfigLayers:
         for inner, _ in leaves(value, key):
             below = "".join(f".{part}" for part in inner[len(key) :])
             self._sources[inner] = source._replace(error_prefix=f"{source.error_prefix}{below}")
+
+    def replaced_options(self) -> Iterator[tuple[Key, object, object]]:
+        """Yield the key, the value and its replacement for each option that another one replaced.
+
+        An option that only adds to a section, as ``train.learning_rate.steps=9`` does to
+        ``train.learning_rate={kind="cosine"}``, replaces nothing.
+        """
+        for key, value in self._options:
+            kept: Any = self.merged
+            for part in key:
+                try:
+                    kept = kept[part]
+                except (LookupError, TypeError):
+                    break
+            if not _is_same(value, kept) and not (value == {} and isinstance(kept, dict)):
+                yield key, value, kept
 
     def _element(self, target: list[Any], key: Key, depth: int, source: Source) -> Any:
         part = key[depth]
@@ -141,6 +164,46 @@ class ConfigLayers:
             given = (self._sources[prefix].origin for prefix in prefixes if prefix in self._sources)
             origins[dotted(key)] = next(given, DEFAULT)
         return origins
+
+
+def given_twice(name: str, first: object, second: object) -> ConfigurationError:
+    """Return the error for an option or a key that the user gave two different values."""
+    return ConfigurationError(
+        f"{name}: given twice, as {first!r:.80} and as {second!r:.80}: give it once"
+    )
+
+
+def _is_same(one: object, other: object) -> bool:
+    """Compare two values of a key. An option may have as a path what ``--set`` has as a string."""
+    if isinstance(one, PurePath) or isinstance(other, PurePath):
+        return PurePath(str(one)) == PurePath(str(other))
+    return one is other or one == other
+
+
+def merge_flags(flags: Iterable[tuple[str, object]]) -> dict[str, object]:
+    """Collect the values of keyword arguments by their keys. None means that a value is not given.
+
+    Raises:
+        ConfigurationError: Two arguments give one key different values.
+    """
+    merged: dict[str, object] = {}
+    for key, given in flags:
+        value, earlier = to_builtin(given), merged.get(key)
+        if earlier is None:
+            merged[key] = value
+        elif value is not None and not _is_same(earlier, value):
+            raise given_twice(key, earlier, value)
+    return merged
+
+
+def without_sets(words: Sequence[str], keys: Collection[str]) -> list[str]:
+    """Return command-line arguments without their ``--set`` of ``keys``, so that these can be set."""
+    found = {
+        index
+        for index, word in enumerate(words[1:])
+        if words[index] == "--set" and word.partition("=")[0].strip() in keys
+    }
+    return [word for index, word in enumerate(words) if not {index, index - 1} & found]
 
 
 def to_options(values: Mapping[str, object]) -> list[str]:

@@ -12,6 +12,7 @@ peer's in `paramserver.config.sections`; a recipe's in `nodes.builtin.recipe.con
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 from collections.abc import Mapping, Sequence
@@ -19,9 +20,11 @@ from typing import Generic, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from paramserver.base import describe_repeated, echo
 from paramserver.config.documents import dotted, leaves, split_key
 from paramserver.config.error_messages import error_key, format_error, relevant_errors
-from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source
+from paramserver.config.fields import accepts_list, annotation_at
+from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source, given_twice
 from paramserver.errors import ConfigurationError
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -32,6 +35,9 @@ class LoadedConfig(NamedTuple, Generic[Model]):
 
     config: Model
     provenance: dict[str, str]
+
+
+_warn_once = functools.cache(echo)  # a command loads its configuration several times
 
 
 def load(
@@ -61,7 +67,8 @@ def load(
         The validated configuration and the source of each value.
 
     Raises:
-        ConfigurationError: The configuration is invalid; the message has one line per problem.
+        ConfigurationError: The configuration is invalid, or ``sets`` and ``flags`` give a key two
+            different lists. The message has one line per problem.
     """
     layers = ConfigLayers(model)
     if document is not None:
@@ -74,6 +81,11 @@ def load(
             layers.put(split_key(key), value, Source(COMMAND_LINE, COMMAND_LINE))
     if layers.errors:
         raise _config_error(layers.errors)
+    for path, old, new in layers.replaced_options():
+        # Whoever repeats a list means to add to it, and keyword arguments have no last one.
+        if not sets or accepts_list(annotation_at(model, path)):
+            raise given_twice(dotted(path), old, new)
+        _warn_once(describe_repeated(dotted(path), old, new))
     try:
         config = model.model_validate(layers.merged)
     except ValidationError as error:

@@ -25,7 +25,7 @@ from nodes.builtin.recipe.loading import load_recipe, recipe_name
 from nodes.errors import DataError
 from nodes.run import ARRAYS_FILE, PEER_KEYS, SAVED_DATA_FILES, expand_ranges, without_counts
 from paramserver.base import did_you_mean
-from paramserver.config import COMMAND_LINE, list_keys, section_at
+from paramserver.config import COMMAND_LINE, list_keys, merge_flags, section_at
 from paramserver.errors import ConfigurationError, UserError
 
 RecipeSource = str | Path | Mapping[str, object] | Recipe
@@ -66,18 +66,21 @@ def sort_sources(
 
 
 def keyword_flags(
-    caller: str, overrides: Mapping[str, object], own: Iterable[str] | None
+    caller: str,
+    overrides: Mapping[str, object],
+    own: Iterable[str] | None,
+    keys: Mapping[str, object],
 ) -> dict[str, object]:
     """Return the recipe keys for the extra keyword arguments of the function ``caller``.
 
     ``own`` lists the keyword arguments that the function itself declares. They are included in the
-    suggestions for a misspelled argument.
+    suggestions for a misspelled argument. ``keys`` has the recipe keys that those arguments set.
 
     Raises:
-        UserError: An argument is not a key.
+        UserError: An argument is not a key, or two arguments give one key different values.
     """
-    flags = {_dotted_key(given, caller, own or ()): value for given, value in overrides.items()}
-    return expand_ranges(flags)
+    flags = [(_dotted_key(given, caller, own or ()), value) for given, value in overrides.items()]
+    return expand_ranges(merge_flags([*keys.items(), *flags]))
 
 
 def source_name(recipe: RecipeSource | None) -> str:
@@ -150,7 +153,8 @@ class RecipeArguments:
             files = [Path(str(keys[key])) for key in ("data.path", "data.test_path") if key in keys]
             for path in files:
                 track(path)
-            loaded = self._load(recipe if recipe is not None else files[0], {**flags, **keys})
+            flags = merge_flags([*flags.items(), *keys.items()])
+            loaded = self._load(recipe if recipe is not None else files[0], flags)
             schema: Schema | None = None
             replaced_keys: list[str] = []  # these files of the recipe must not be read
             if isinstance(data, Dataset):

@@ -173,8 +173,8 @@ class Runner:
         **overrides: Any,
     ) -> None:
         recipe, data = sort_sources(self._caller, recipe, data)
-        flags = keyword_flags(self._caller, overrides, train.__kwdefaults__)
-        flags |= cluster_flags(join, zookeeper, secret_file)
+        cluster = cluster_flags(join, zookeeper, secret_file)
+        flags = keyword_flags(self._caller, overrides, train.__kwdefaults__, cluster)
         self._given = RecipeArguments(self._caller, recipe, data, model, flags)
         self._callbacks = list(callbacks) if isinstance(callbacks, Iterable) else []
         if not isinstance(callbacks, Iterable) or not all(map(callable, self._callbacks)):

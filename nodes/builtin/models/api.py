@@ -9,6 +9,7 @@ from pydantic import ValidationError
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import LayerConfig, LayerType
 from nodes.errors import ModelError
+from paramserver.base import to_builtin
 from paramserver.config import format_first_error
 
 
@@ -32,7 +33,7 @@ class Layer(LayerConfig):
 
     def __init__(self, type: LayerType = "dense", **keys: Any) -> None:
         try:
-            super().__init__(type=type, **keys)
+            super().__init__(type=to_builtin(type), **to_builtin(keys))
         except ValidationError as error:
             raise ModelError(f"layer {type}: {format_first_error(error, LayerConfig)}") from None
 
@@ -63,7 +64,7 @@ class Graph(ModelConfig):
 
     def __init__(self, *layers: LayerConfig, **keys: Any) -> None:
         try:
-            super().__init__(layers=layers, **keys)
+            super().__init__(layers=layers, **to_builtin(keys))
         except ValidationError as error:
             raise ModelError(f"model.{format_first_error(error, ModelConfig)}") from None
 

@@ -11,7 +11,7 @@ from typing import Any
 from nodes.builtin.planning.choice import MIN_GAIN, Option, Plan, Planner
 from nodes.builtin.planning.units import format_bandwidth, format_seconds
 from paramserver.base import format_bytes, format_columns, pluralize
-from paramserver.config import to_options
+from paramserver.config import to_options, without_sets
 from paramserver.monitor import ENOUGH_ROUNDS, Prediction
 
 VERSION = 1
@@ -49,14 +49,15 @@ class PlanReport:
         best, recipe = self.plan.best, self.planner.variants.task.recipe
         if best is None:
             dedicated = ["--workers", "1"] if recipe.cluster.dedicated else ["--peers", "1"]
-            return ["paramserver", "train", *self.arguments, *dedicated]
+            arguments = without_sets(self.arguments, ["cluster.workers", "cluster.peers"])
+            return ["paramserver", "train", *arguments, *dedicated]
         settings = {**best.settings, "cluster.min_workers": best.workers}
         if "mode" in settings and "consistency" not in recipe.model_fields_set:
             del settings["consistency"]  # the mode implies it
         if self.planner.standing and best.workers < self.planner.cluster.workers:
             settings["cluster.max_workers"] = best.workers
-        sets = to_options(settings)
-        return ["paramserver", "train", *self.arguments, *self.cluster_options, *sets]
+        arguments, sets = without_sets(self.arguments, settings), to_options(settings)
+        return ["paramserver", "train", *arguments, *self.cluster_options, *sets]
 
     def document(self) -> dict[str, Any]:
         """Return the plan as a JSON-serializable dict, in seconds, bytes and bits per second."""

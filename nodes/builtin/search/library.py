@@ -20,6 +20,7 @@ from nodes.builtin.search.report import SearchResult
 from nodes.builtin.search.session import SearchSession
 from nodes.builtin.search.space import parse_space
 from nodes.run import reraise_signal
+from paramserver.base import to_builtin
 from paramserver.errors import UserError
 
 CALLER = "paramserver.search"
@@ -87,7 +88,8 @@ def search(
         space = parse_space(over or {})
     elif any(given is not None for given in (recipe, over, data, model, sampler, prune)):
         raise UserError(f"{CALLER}: a resumed search keeps its recipe, data, keys and sampler")
-    flags = keyword_flags(CALLER, overrides, search.__kwdefaults__)
+    flags = keyword_flags(CALLER, overrides, search.__kwdefaults__, {})
+    trials, prune, parallel = to_builtin((trials, prune, parallel))
     session = SearchSession(SearchResult(source_name(source)), output, resume, parallel)
     with reporting(progress=progress), session.lock:
         if resume is not None:

@@ -42,7 +42,7 @@ from nodes.frameworks.state import (
     is_generator,
     isolate_branch,
 )
-from paramserver.base import Span
+from paramserver.base import Span, to_scalar
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import ParamserverError, UserError
 
@@ -162,7 +162,7 @@ class Run(ABC):
 
     def epochs(self, epochs: int | Sequence[int]) -> Iterations[int]:
         """Iterate over ``range(epochs)`` or a given range. A joining worker skips finished epochs."""
-        values = range(epochs) if isinstance(epochs, int) else epochs
+        values = range(epochs) if isinstance(epochs := to_scalar(epochs), int) else epochs
         return Iterations(lambda iterator: self._epochs(values, iterator), values.__len__)
 
     def steps(
@@ -187,7 +187,7 @@ class Run(ABC):
         Returns:
             An iterable with a `Batch` for each batch of ``data``.
         """
-        data = range(data) if isinstance(data, int) else data
+        data = range(data) if isinstance(data := to_scalar(data), int) else data
         if accumulate < 1 or start < 0 or (accumulate > 1 and isinstance(data, range)):
             raise UserError("run.steps() needs start >= 0, and accumulate >= 1 with batches")
         steps = partial(self._steps, data, accumulate, start, until)

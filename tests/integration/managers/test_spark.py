@@ -48,7 +48,8 @@ def test_bad_input_is_one_line(
         assert running.finish(START_TIMEOUT)[0] == code, running.stderr
     *before, last = running.stderr.splitlines()
     assert message in last
-    assert all(line.startswith(("starting a Spark", "waiting for Spark")) for line in before)
+    expected = ("starting a Spark", "waiting for Spark", "warning: launch.spark.master is given")
+    assert all(line.startswith(expected) for line in before)
 
 
 @pytest.mark.parametrize("cases", ["not long", pytest.param("long", marks=pytest.mark.long)])

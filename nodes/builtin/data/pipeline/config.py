@@ -15,6 +15,7 @@ from pydantic import (
 )
 
 from nodes.errors import DataError
+from paramserver.base import to_builtin
 from paramserver.config import Section, Text, field_error, format_first_error
 
 StepType = Literal[
@@ -291,6 +292,6 @@ class Step(StepConfig):
 
     def __init__(self, type: StepType, columns: Any = None, **keys: Any) -> None:
         try:
-            super().__init__(type=type, columns=columns, **keys)
+            super().__init__(**to_builtin({"type": type, "columns": columns, **keys}))
         except ValidationError as error:
             raise DataError(f"step {type}: {format_first_error(error, StepConfig)}") from None

@@ -181,3 +181,10 @@ def test_usage_error_is_one_line_with_a_suggestion(words: str, message: str) -> 
     assert (code, out) == (2, "")
     assert err.count("\n") == 1
     assert err.startswith(f"paramserver: {message}")
+
+
+def test_option_that_is_given_twice_is_reported() -> None:
+    _, _, said = run("paramserver", "train", "--epochs", "1", "--seed=3", "--epochs=2", "--seed=3")
+    assert said.splitlines()[:-1] == [
+        "warning: --epochs is given twice: using '2', and ignoring '1'"
+    ]

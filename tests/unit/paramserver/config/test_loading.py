@@ -1,5 +1,6 @@
 from typing import Annotated, Any
 
+import numpy as np
 import pytest
 from pydantic import Strict
 
@@ -164,3 +165,39 @@ def test_toml_date_is_parsed_but_fails_validation() -> None:
     assert lines(document=parse_document(b"size = 2024-01-01\n", "x"))[0].startswith(
         "my.toml: size"
     )
+
+
+def test_key_that_is_given_twice_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
+    for _ in range(2):
+        assert loaded(sets=["size=71", "size=72"], flags={"size": 73}).config.size == 73
+    assert capsys.readouterr().err.splitlines() == [
+        f"warning: size is given twice: using 73, and ignoring {size}" for size in (71, 72)
+    ]
+    assert loaded(sets=["cluster.port=74", "cluster={replicas=1}"]).config.cluster.port == 0
+    assert "cluster.port is given twice" in capsys.readouterr().err
+
+
+def test_options_that_agree_or_add_to_each_other_are_accepted(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    sets = ["size=2", "size=2", "cluster={replicas=1}", "cluster.port=7"]
+    config = loaded(sets=sets, flags={"size": 2}, document={"size": 3}).config
+    assert (config.size, config.cluster.replicas, config.cluster.port) == (2, 1, 7)
+    assert not capsys.readouterr().err
+
+
+def test_repeated_lists_arguments_and_json_keys_are_refused() -> None:
+    with pytest.raises(ConfigurationError, match="layers: given twice"):
+        loaded(sets=["layers=[]", "layers=[{units=2}]"])
+    with pytest.raises(ConfigurationError, match=r"cluster\.port: given twice"):
+        loaded(flags={"cluster": {"port": 1}, "cluster.port": 2})
+    with pytest.raises(ConfigurationError, match="'port' is given twice"):
+        parse_document(b'{"cluster": {"port": 1, "port": 2}}', "my.json", json_text=True)
+
+
+def test_numpy_values_are_accepted_as_options() -> None:
+    document = {"layers": [{"units": np.int32(3), "kind": np.str_("norm")}]}
+    flags = {"size": np.int64(2), "cluster.insecure": np.True_, "cluster.timeout": np.float32(30)}
+    config = loaded(document=document, flags=flags).config
+    assert (config.size, config.cluster.insecure, config.cluster.timeout) == (2, True, 30)
+    assert config.layers == (Layer(units=3, kind="norm"),)

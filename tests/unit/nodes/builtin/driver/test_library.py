@@ -25,6 +25,10 @@ from paramserver.training.result import Result
     ("given", "line"),
     [
         ({"lable": "price"}, "paramserver.train: no argument lable (did you mean label?)"),
+        (
+            {"epochs": 3, "train__epochs": 4},
+            "train.epochs: given twice, as 3 and as 4: give it once",
+        ),
         ({"epoch": 3}, "paramserver.train: no argument epoch (did you mean epochs?)"),
         ({"outptu": "run"}, "paramserver.train: no argument outptu (did you mean output?)"),
         (
