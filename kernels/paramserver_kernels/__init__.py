@@ -10,5 +10,6 @@ This package computes on the arrays of one device. It knows nothing of layers an
 - `device` finds, tests, selects and opens OpenCL devices, and compiles and launches kernels.
 - `factory` opens an engine on the device that the user's settings select.
 - `optimizer` applies optimizer updates to arrays in host memory, and `codec` compresses such arrays.
-- `measure` has the microbenchmarks of `paramserver doctor`, and `errors` has the exceptions.
+- `measure` times a device's kernels, and `verify` compares their results with the references.
+- `errors` has the exceptions.
 """

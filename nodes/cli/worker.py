@@ -127,8 +127,12 @@ def worker_commands(
     """
     commands, ports = {}, {"cluster.port": config.cluster.port, "status.port": config.status.port}
     for i, info in enumerate(devices):
-        name, device = f"{prefix}-{info.type}{i}", "numpy" if info.type == "numpy" else info.index
-        own = {"--name": name, "--device": device, "cluster.host": config.cluster.host}
+        name = f"{prefix}-{info.type}{i}"
+        own: dict[str, object] = {
+            "--name": name,
+            "--device": info.selector,
+            "cluster.host": config.cluster.host,
+        }
         own |= {key: port + i for key, port in ports.items() if port}
         commands[name] = [
             "worker",

@@ -61,23 +61,24 @@ def cache_key(info: DeviceInfo, *sources: str) -> str:
 
 
 @contextmanager
-def file_lock(path: Path, action: str) -> Iterator[None]:
+def file_lock(path: Path, action: str, timeout: float | None = None) -> Iterator[None]:
     """Hold an exclusive lock on the file `path`, waiting for any other process that holds it.
 
     `action` says what the lock's holder does, such as "compiling kernels", for the timeout message.
 
     Raises:
-        DeviceError: Another process held the lock for `BUILD_TIMEOUT`.
+        DeviceError: Another process held the lock for `timeout` seconds, by default `BUILD_TIMEOUT`.
     """
+    timeout = timeout or BUILD_TIMEOUT
     with path.open("w") as lock:
-        deadline = time.monotonic() + BUILD_TIMEOUT
+        deadline = time.monotonic() + timeout
         while True:
             try:
                 fcntl.flock(lock.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
             except (BlockingIOError, PermissionError):  # SMB shares raise PermissionError
                 if time.monotonic() >= deadline:
                     raise DeviceError(
-                        f"another process has been {action} for {BUILD_TIMEOUT:.0f} s "
+                        f"another process has been {action} for {timeout:.0f} s "
                         f"(it holds {path}): if it hangs, kill it"
                     ) from None
                 time.sleep(0.05)

@@ -28,7 +28,8 @@ def select_device(
     """Return the best device that matches `select` and passes its probe.
 
     Among GPUs, discrete ones are preferred. CPU devices are ranked by SIMD width, then PoCL over
-    other platforms, then driver version.
+    other platforms, then driver version. A probe knows no model, so before a GPU trains one, it must
+    also pass the trial of `nodes.builtin.worker.trial`.
 
     Args:
         select: "auto" prefers a GPU, then a CPU device, then any other, and falls back to NumPy only
@@ -74,7 +75,12 @@ def select_cpu(select: str = "auto", target: str | None = None) -> DeviceInfo:
     CPU device, or NumPy if there is none. The arguments and errors are as in `select_device`.
     """
     info = select_device(select, target)
-    return info if info.is_host else next(iter(working_devices("cpu", target)), numpy_device())
+    return info if info.is_host else best_cpu(target)
+
+
+def best_cpu(target: str | None = None) -> DeviceInfo:
+    """Return the best CPU device that passes its probe, or NumPy. Call `check_drivers` first."""
+    return next(iter(working_devices("cpu", target)), numpy_device())
 
 
 def working_devices(kind: str, target: str | None = None) -> list[DeviceInfo]:

@@ -4,18 +4,12 @@ Without arguments, the process only enumerates the devices. With the arguments I
 tests the device that they identify.
 """
 
-import json
 import math
-import os
-import select
-import signal
-import sys
-import threading
 
 import numpy as np
 
 from paramserver_kernels.device.discovery import enumerate_devices
-from paramserver_kernels.device.probe import PROBE_TIMEOUT
+from paramserver_kernels.device.probe import PROBE_TIMEOUT, answer, find_device
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.errors import DeviceError
 
@@ -61,37 +55,13 @@ def _check(x: np.ndarray, y: np.ndarray) -> None:
         )
 
 
-def _exit_with_parent() -> None:
-    """Kill this process group when the parent closes stdin or the timeout expires."""
-    select.select([0], [], [], PROBE_TIMEOUT + 2)
-    os.killpg(0, signal.SIGKILL)
-
-
-def _test_device(index: str, name: str, target: str) -> int:
-    """Find the device that the parent asked for and run `run_self_test` on it."""
-    info = next((info for info, _ in enumerate_devices(target) if str(info.index) == index), None)
-    if info is None or info.name != name:
-        raise DeviceError("the device is not visible in a child process")
-    return run_self_test(info)
-
-
-def main() -> None:
-    """Run the probe that the arguments describe and print the result as one line of JSON."""
-    channel = os.fdopen(os.dup(1), "w", encoding="utf-8")
-    os.dup2(2, 1)  # drivers may print to stdout
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(int(PROBE_TIMEOUT) + 5)  # even if a driver never returns
-    result: dict[str, object] = {"ok": True}
-    try:
-        if sys.argv[1:]:
-            result["width"] = _test_device(*sys.argv[1:])
-        else:
-            enumerate_devices()
-    except DeviceError as error:
-        result = {"ok": False, "reason": error.reason or str(error)}
-    print(json.dumps(result), file=channel, flush=True)
+def _probe(*device: str) -> dict[str, object]:
+    """Test the device that the arguments identify. Without arguments, only enumerate the devices."""
+    if device:
+        return {"width": run_self_test(find_device(*device))}
+    enumerate_devices()
+    return {}
 
 
 if __name__ == "__main__":
-    main()
+    answer(_probe, PROBE_TIMEOUT)

@@ -50,6 +50,11 @@ class DeviceInfo:
         return self.type in ("cpu", "numpy")
 
     @property
+    def selector(self) -> str:
+        """The value of `device.select` that picks exactly this device."""
+        return "numpy" if self.type == "numpy" else str(self.index)
+
+    @property
     def software(self) -> str:
         """The platform name, driver version and target CPU, e.g. "PoCL 3.0 for x86-64-v3"."""
         name = SHORT_NAMES.get(self.platform, self.platform)

@@ -19,6 +19,7 @@ from nodes.builtin.models.warm_start import matching_rows, warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
+from nodes.builtin.worker.trial import choose_device
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
@@ -92,7 +93,7 @@ class TrainingSession(Session[RecipeTask]):
         Raises:
             UserError: The data or the model is invalid.
             NotReady: The extra of a tracker is not installed.
-            KernelError: No device matches the configuration.
+            KernelError: No device matches the configuration, or the named device fails its trial.
         """
         self._track(recipe.tracking, recipe.dump_for_model())
         # First: a cluster manager may be unreachable, and local peers are slow to import.
@@ -111,8 +112,9 @@ class TrainingSession(Session[RecipeTask]):
         device = recipe.device
         info = select_device(device.select, device.target_cpu, echo) if local else None
         task = self._load_task(recipe, schema, dataset)
-        if chooses:
-            task.recipe = recipe = self._with_chosen_peers(task)
+        if info is not None:
+            info = self._settle_peers(task, info, slot or 0, chooses=chooses)
+            recipe = task.recipe
         plan = self._build_plan(task, info)
         if chooses:
             echo(
@@ -182,17 +184,29 @@ class TrainingSession(Session[RecipeTask]):
             dataset = load_dataset(recipe.data, _base_schema(recipe, self._checkpoint))
         return RecipeTask(recipe, dataset if schema is None else replace(dataset, schema=schema))
 
-    def _with_chosen_peers(self, task: RecipeTask) -> Recipe:
-        """Return the task's recipe with as many peers as pay for its model, and create those peers."""
-        recipe, device = task.recipe, task.recipe.device
-        gpus = select_gpus(device.select, device.target_cpu, echo)
-        count = choose_peers(task, len(os.sched_getaffinity(0)), len(gpus))
-        if count > recipe.cluster.min_auto_peers:
-            assert self._launched is not None
-            self._launched.launcher.stop()  # a process gets its share of the cores when it starts
-            recipe = with_peers(recipe, count)
-            self._connect(plan_peers(recipe, self.result.run, self.directory))
-        return recipe
+    def _settle_peers(
+        self, task: RecipeTask, first: DeviceInfo, slot: int, *, chooses: bool
+    ) -> DeviceInfo:
+        """Return the device for the task's model, and replace the local peers if they do not suit it.
+
+        The peers were started on the device ``first``, before the model was known. If ``chooses`` is
+        True, the task's recipe gets as many peers as pay for its model.
+        """
+        recipe = task.recipe
+        info = choose_device(recipe.device, recipe, task.dataset, echo)
+        device = recipe.device
+        if info != first:  # only for the peers: the stored recipe keeps "auto"
+            device = device.model_copy(update={"select": info.selector})
+        if chooses:
+            gpus = select_gpus(device.select, device.target_cpu, echo)
+            count = choose_peers(task, len(os.sched_getaffinity(0)), len(gpus))
+            if count > recipe.cluster.min_auto_peers:
+                task.recipe = with_peers(recipe, count)
+        if self._launched is not None and (info != first or task.recipe is not recipe):
+            self._launched.launcher.stop()  # a process gets its device and its cores when it starts
+            settings = task.recipe.model_copy(update={"device": device})
+            self._connect(plan_peers(settings, self.result.run, self.directory, slot))
+        return info
 
     def _build_plan(self, task: RecipeTask, info: DeviceInfo | None) -> Plan[RecipeTask]:
         """Check the task against its data and the checkpoint, and print a summary of them.

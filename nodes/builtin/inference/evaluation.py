@@ -32,7 +32,7 @@ from paramserver.config import MAX_DOCUMENT_BYTES
 from paramserver.errors import UserError
 from paramserver.monitor import with_row_progress
 from paramserver.training import RESULT_FILE
-from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.device.selection import select_cpu, select_device
 from paramserver_kernels.factory import open_engine
 
 LabeledData = str | Path | DataFrame | Sequence[Any]
@@ -142,10 +142,12 @@ def _batches(data: Dataset, split: Split) -> Iterator[InputBatch]:
 def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
     """Open the device that matches `select` for inference with `trained`.
 
+    "auto" means the CPU here, because only training gives a GPU the trial that checks its results.
+
     Yields:
         The forward pass (None for NumPy on the host) and the device's name.
     """
-    info = select_device(select)
+    info = select_cpu() if select.strip().lower() == "auto" else select_device(select)
     echo(f"device: {info}")
     if info.type == "numpy":
         yield None, info.name

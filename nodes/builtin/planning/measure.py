@@ -15,6 +15,7 @@ import numpy as np
 
 from nodes.builtin.planning.variants import Variants
 from nodes.builtin.worker.backend import RecipeBackend
+from nodes.builtin.worker.trial import choose_device
 from paramserver.base import Floats, Span, aligned, echo
 from paramserver.config import MAX_STEPS_PER_CALL, RunSpec, TableSpec, optimizer_spec
 from paramserver.monitor import CodecTimings, Timings
@@ -28,7 +29,7 @@ from paramserver.training import (
     Transfers,
 )
 from paramserver_kernels.codec import CodecRunner
-from paramserver_kernels.device.selection import select_cpu, select_device
+from paramserver_kernels.device.selection import select_cpu
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update, state_count
 
@@ -109,7 +110,7 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
     values[:] = np.random.default_rng(0).standard_normal(len(values), np.float32)
     scale = spec.table.size / len(values)
     tables = {t.compression.codec: t for v in variants.usable if (t := v.spec.table).compression}
-    info = select_device(config.select, config.target_cpu)
+    info = choose_device(config, task.recipe, task.dataset, lambda _: None)  # as `build` did
     runner = CodecRunner(select_cpu(config.select, config.target_cpu))  # as on a shard
     return backend.device, Timings(
         gradients=tuple(gradients),

@@ -4,7 +4,8 @@ This package implements the `Backend` and `Compute` interfaces of `paramserver.t
 not talk to the cluster. `paramserver.training.worker` gets assignments, pulls weights and pushes
 gradients, and calls this code in between. The layers are in `nodes.builtin.models`.
 
-- `backend` opens the device, and builds a run's model and dataset on it.
+- `backend` opens the device, and builds a run's model and dataset on it. Before a GPU gets a model,
+  `trial` checks and times one step of it there.
 - `compute` gathers the examples of each minibatch. Start reading there, and then at `learner`.
   `sparse_compute` extends it to models with sparse tables.
 - `learner` records and replays the kernel launches of a training step.

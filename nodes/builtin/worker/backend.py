@@ -14,6 +14,7 @@ from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.options import GradientClip, LocalTraining
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
+from nodes.builtin.worker.trial import choose_device
 from paramserver.config import (
     MAX_STEPS_PER_CALL,
     DeviceConfig,
@@ -24,6 +25,7 @@ from paramserver.config import (
 from paramserver.errors import ConfigurationError
 from paramserver.training import BlobFetcher, Compute, ReportActivity
 from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.optimizer import OptimizerSpec
@@ -52,24 +54,31 @@ class RecipeBackend:
     dataset: Dataset | None = None
     device: str = field(default="unknown device", init=False)
     kind: str = field(default="", init=False)
-    _engine: Engine = field(init=False, repr=False)
+    _engine: Engine | None = field(default=None, init=False, repr=False)
+    _needs_trial: bool = field(default=False, init=False)
 
     def open(self) -> None:
-        """Select the device and compile its matrix multiplication kernels.
+        """Select the device, and compile its matrix multiplication kernels if it is a CPU.
+
+        Any other device is opened by `build`, after its trial with the run's model.
 
         Raises:
             DeviceError: No device matches the configuration, or the device fails its self-test.
         """
-        select, target, progress = self.config.select, self.config.target_cpu, self.on_progress
-        info = select_device(select, target, progress)
+        info = select_device(self.config.select, self.config.target_cpu, self.on_progress)
         self.device, self.kind = info.label, info.kind  # known before the slow compilation
-        self._engine = open_engine(
-            select,
-            self.config.memory,
-            target=target,
-            autotune=self.config.tune,
-            on_progress=progress,
-        )
+        self._needs_trial = not info.is_host
+        if info.is_host:
+            self._use(info)
+
+    def _use(self, info: DeviceInfo) -> None:
+        """Open an engine on a device, unless the previous run used the same device."""
+        if self._engine is None or self._engine.info != info:
+            config = self.config
+            self.device, self.kind = info.label, info.kind
+            self._engine = open_engine(
+                info.selector, config.memory, autotune=config.tune, on_progress=self.on_progress
+            )
 
     def build(
         self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
@@ -93,6 +102,10 @@ class RecipeBackend:
             raise ConfigurationError(
                 f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
             )
+        if self._needs_trial:
+            report("trying the device")
+            self._use(choose_device(self.config, recipe, dataset, self.on_progress))
+        assert self._engine is not None
         microbatch = -(-spec.batch_size * spec.local_steps // spec.table.microbatches)
         compute = (SparseModelCompute if model.sparse_tables else ModelCompute)(
             self._engine,

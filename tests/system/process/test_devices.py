@@ -201,7 +201,7 @@ def test_corrupt_probe_cache_is_regenerated(
 ) -> None:
     result = probe.probe_device(cpu, lambda _: None)
     assert result.ok
-    monkeypatch.setattr(probe, "_run_child", lambda *_: result)  # each would take a second
+    monkeypatch.setattr(probe, "run_child", lambda *_: result)  # each would take a second
     (path,) = tmp_path.glob("*.probe")
     for text in ("", "{", "[]", '{"ok": 1}', '{"ok": true, "width": "x"}', '{"else": 1}'):
         path.write_text(text)

@@ -1,0 +1,220 @@
+"""Device trials: a GPU computes one step of a model before it may train that model.
+
+A driver can compile a model's kernels wrongly, refuse them or hang in them, and a GPU can be slower
+than the CPU for a small model. A trial therefore computes a gradient in a child process,
+``python -m nodes.builtin.worker.trial``, compares it with the NumPy engine's, and times it. The result
+is cached for each combination of device, driver, kernel source and model.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+import time
+import timeit
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data import Dataset, IdBatch
+from nodes.builtin.data.blocks.cache import Cache
+from nodes.builtin.data.blocks.store import BlockStore
+from nodes.builtin.models import Model
+from nodes.builtin.models.pretraining.plan import Pretraining
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.worker.class_weights import resolve_class_weights
+from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.worker.sparse_compute import SparseModelCompute
+from paramserver.base import Floats, aligned
+from paramserver.config import DeviceConfig, Ids, parse_strict
+from paramserver_kernels.device import probe
+from paramserver_kernels.device.selection import best_cpu, select_device, working_devices
+from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.engine.interface import Engine, ProgressCallback
+from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.factory import open_engine
+from paramserver_kernels.verify import relative_error
+
+TRIAL_TIMEOUT = 180.0
+"""The timeout of a trial, in seconds. Most of a trial's time goes to compiling kernels."""
+FAILURE_TTL = 24 * 3600.0
+"""Seconds for which "auto" skips a device that failed, before it gives the device another trial."""
+MAX_ROWS, MAX_MULTIPLY_ADDS = 1024, 10**10
+"""The limits of a trial's minibatch, which keep the reference within seconds."""
+TIMED_STEPS = 5
+TOLERANCE = 0.03
+"""The largest relative error of a tensor's gradient.
+
+Rounding alone gives about 1e-6. But where it moves a value across the kink of a ReLU or changes the
+maximum of a pooling window, a whole term of the gradient appears or vanishes.
+"""
+NOISE = 1e-3
+"""A tensor's error is relative to at least this fraction of the whole gradient's norm.
+
+Some gradients consist of nothing but rounding errors, such as that of a bias before a batch norm.
+"""
+RECIPE_FILE = "recipe.json"
+
+
+def choose_device(
+    config: DeviceConfig, recipe: Recipe, dataset: Dataset, on_progress: ProgressCallback
+) -> DeviceInfo:
+    """Return the device that trains a recipe. Only a device other than a CPU needs a trial.
+
+    With ``device.select = "auto"``, the result is the best device that passes its trial and is faster
+    than the CPU, or else the CPU. ``on_progress`` gets one line about each device that is skipped. Any
+    other selection names a device, which is never replaced, however slow it is.
+
+    Raises:
+        DeviceError: No device matches, or the named device fails its trial.
+    """
+    best = select_device(config.select, config.target_cpu)
+    if best.is_host:
+        return best
+    trial = partial(_cached_trial, config, recipe, dataset, on_progress)
+    if config.select.strip().lower() != "auto":
+        result = trial(best, time.time())  # a cached failure may be stale
+        if not result.ok:
+            raise DeviceError(
+                f"device {best} cannot train this model: {result.reason}; update its driver, or "
+                'set device.select = "auto" or "cpu"'
+            )
+        return best
+    cpu, since = best_cpu(config.target_cpu), time.time() - FAILURE_TTL
+    candidates = working_devices(best.type, config.target_cpu)
+    for kind in dict.fromkeys(info.kind for info in candidates):
+        info = next(info for info in candidates if info.kind == kind)
+        result = trial(info, since)
+        reason = result.reason
+        if result.ok:
+            baseline = trial(cpu, since)
+            if not baseline.ok or result.seconds <= baseline.seconds:
+                return info
+            reason = (
+                f"a step takes {result.seconds * 1e3:.1f} ms, and {baseline.seconds * 1e3:.1f} ms "
+                f"on the CPU (--device {info.index} selects it anyway)"
+            )
+        on_progress(f"skipping device {info} for this model: {reason}")
+    return cpu
+
+
+def _cached_trial(
+    config: DeviceConfig,
+    recipe: Recipe,
+    dataset: Dataset,
+    on_progress: ProgressCallback,
+    info: DeviceInfo,
+    since: float,
+) -> probe.ProbeResult:
+    """Return the result of a device's trial, and run it unless it is cached; see `probe.cached`."""
+    model = Pretraining(recipe.model, recipe.pretrain, dataset).model
+    rows = _trial_rows(recipe, model, dataset)
+
+    def run() -> probe.ProbeResult:
+        with tempfile.TemporaryDirectory(prefix="paramserver-trial-") as directory:
+            # The child cannot fetch blocks, and this machine's cache may have no room for them.
+            store = BlockStore(Cache(Path(directory)), dataset.fingerprint(), dataset.store.read)
+            copy = _FirstRows(dataset.name, dataset.schema, store)
+            copy.minibatch(0, 0, 0, rows, *copy.buffers(rows))
+            store.close()
+            own = recipe.model_copy(update={"device": config})
+            Path(directory, RECIPE_FILE).write_text(json.dumps(own.dump()), encoding="utf-8")
+            arguments = [directory, dataset.fingerprint(), *probe.device_arguments(info)]
+            subject = f"device {info} with this model"
+            return probe.run_child(__name__, subject, arguments, on_progress, TRIAL_TIMEOUT)
+
+    layers = recipe.model.model_dump_json(exclude={"weights"})
+    weighted = recipe.train.class_weights is not None
+    key = repr((layers, model.shape, model.layout, rows, weighted, config.memory))
+    return probe.cached(info, [probe.kernel_source_hash(), key], since, run, TRIAL_TIMEOUT)
+
+
+def _trial_rows(recipe: Recipe, model: Model, dataset: Dataset) -> int:
+    """Return the number of examples in a trial: those of one pass in training, within the limits."""
+    train, per_row = recipe.train, sum(layer.multiply_adds for layer in model.layers)
+    rows = train.batch_size // ((train.microbatches or 1) * train.gradient_chunks)
+    rows = min(rows, dataset.examples, MAX_ROWS, MAX_MULTIPLY_ADDS // max(per_row, 1))
+    return max(rows, model.min_batch_rows)
+
+
+class _FirstRows(Dataset):
+    """A dataset whose epochs are not shuffled, so that a minibatch needs only its first block."""
+
+    def minibatch(
+        self, seed: int, epoch: int, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+    ) -> IdBatch | None:
+        return self.batch(np.arange(start, stop), x, y)
+
+
+class _Step:
+    """One training step on an engine, with the same weights and examples on every engine.
+
+    This class is also the `RowReader` of the model's sparse tables.
+    """
+
+    def __init__(self, engine: Engine, recipe: Recipe, dataset: Dataset) -> None:
+        pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
+        self._model = model = pretraining.model
+        self._epoch, self._rows = pretraining.epochs, _trial_rows(recipe, model, dataset)
+        self._compute = (SparseModelCompute if model.sparse_tables else ModelCompute)(
+            engine,
+            model,
+            dataset,
+            seed=0,
+            max_batch=self._rows,
+            pretraining=pretraining,
+            class_weights=resolve_class_weights(recipe.train.class_weights, dataset),
+        )
+        if isinstance(self._compute, SparseModelCompute):
+            self._compute.use_rows(self)
+        weights, self._gradient = aligned(model.size), aligned(model.size)
+        weights[:] = pretraining.initial_weights(0)
+        # A layer that starts with zeros would hide errors in the gradients of the layers before it.
+        self._weights, zeros = weights, weights == 0
+        weights[zeros] = _small_values(int(zeros.sum()))
+
+    def read(self, table: str, ids: Ids) -> Floats:
+        return _small_values(len(ids), self._model.sparse_tables[table].dim)
+
+    def __call__(self) -> tuple[float, dict[str, Floats]]:
+        """Return the loss, and the gradient of each tensor and sparse table by name."""
+        result = self._compute.gradient(self._weights, self._epoch, 0, self._rows, self._gradient)
+        dense = {tensor.name: self._gradient[tensor.span] for tensor in self._model.layout}
+        return result.sums["loss"], dense | {name: one.values for name, one in result.rows.items()}
+
+
+def _small_values(*shape: int) -> Floats:
+    return np.random.default_rng(0).standard_normal(shape, np.float32) * np.float32(0.01)
+
+
+def _check(step: _Step, reference: _Step) -> None:
+    """Raise `DeviceError` unless a step's loss and gradients are those of the reference."""
+    (loss, gradients), (expected_loss, expected) = step(), reference()
+    norm = float(np.linalg.norm([np.linalg.norm(one) for one in expected.values()]))
+    errors = {"the loss": relative_error(np.array(loss), np.array(expected_loss))}
+    for name, one in expected.items():
+        errors[f"the gradient of {name}"] = relative_error(gradients[name], one, NOISE * norm)
+    worst = max(errors, key=errors.__getitem__)
+    if errors[worst] > TOLERANCE:
+        raise DeviceError(f"wrong result: {worst} differs from NumPy's by {errors[worst]:.0%}")
+
+
+def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
+    """Check and time a device in this process. The arguments are those that `_cached_trial` passes."""
+    info = probe.find_device(*device)
+    document = json.loads(Path(directory, RECIPE_FILE).read_text(encoding="utf-8"))
+    recipe, store = parse_strict(Recipe, document), BlockStore(Cache(Path(directory)), digest)
+    dataset = _FirstRows("data", store.manifest.data_schema, store)
+    memory = None if info.is_host else recipe.device.memory
+    step = _Step(open_engine(info.selector, memory, autotune=recipe.device.tune), recipe, dataset)
+    seconds = min(timeit.repeat(step, number=1, repeat=1 + TIMED_STEPS))  # the first may compile
+    if not info.is_host:
+        _check(step, _Step(open_engine("numpy"), recipe, dataset))
+    return {"seconds": seconds}
+
+
+if __name__ == "__main__":
+    probe.answer(_run_trial, TRIAL_TIMEOUT)

@@ -1,0 +1,145 @@
+"""The choice of a device from the results of its trials, and the comparison that a trial makes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from nodes.builtin.data import load_dataset
+from nodes.builtin.driver.session import TrainingSession
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.worker import trial
+from nodes.run import with_peers
+from paramserver.config import DeviceConfig, parse_strict
+from paramserver.training import Result
+from paramserver_kernels.device import probe, selection
+from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.device.probe import ProbeResult
+from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.reference.engine import NumpyEngine
+from tests.unit.kernels.test_selection import CPU, GPU, Machine
+
+OTHER_GPU = replace(GPU, index=2, name="Small GPU", dedicated_memory=False)
+
+
+def recipe_with(*layers: dict[str, Any]) -> Recipe:
+    model = {"layers": [*layers, {"type": "dense"}]}
+    return parse_strict(Recipe, {"data": {"source": "iris"}, "model": model})
+
+
+class Trials(Machine):
+    """A machine whose trials take the times in `seconds`, and fail on the other devices."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, cache: Path) -> None:
+        super().__init__(monkeypatch)
+        self.devices = [CPU, GPU]
+        self.seconds = {CPU.name: 0.02, GPU.name: 0.01}
+        self.tried: list[str] = []
+        monkeypatch.setattr(probe, "kernel_cache_directory", lambda: cache)
+        monkeypatch.setattr(probe, "run_child", self._run_child)
+
+    def _run_child(self, _: str, subject: str, arguments: Sequence[str], *__: Any) -> ProbeResult:
+        self.tried.append(name := arguments[-2])
+        ok, now = name in self.seconds, time.time()
+        return ProbeResult(ok, "" if ok else "it hangs", 1, now, self.seconds.get(name, 0.0))
+
+    def choose(self, select: str = "auto", units: int = 4) -> DeviceInfo:
+        recipe, config = recipe_with({"units": units}), DeviceConfig(select=select)
+        return trial.choose_device(config, recipe, load_dataset(recipe.data), self.messages.append)
+
+
+@pytest.fixture
+def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Trials:
+    return Trials(monkeypatch, tmp_path)
+
+
+def test_a_machine_with_only_a_cpu_has_no_trial(machine: Trials) -> None:
+    machine.devices = [CPU]
+    assert machine.choose() == CPU
+    assert machine.tried == machine.messages == []
+
+
+def test_a_result_is_cached_for_its_driver_kernels_and_model(
+    machine: Trials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert machine.choose() == machine.choose() == GPU
+    assert (machine.tried, machine.messages) == ([GPU.name, CPU.name], [])
+    machine.choose(units=5)
+    machine.devices = [CPU, replace(GPU, driver="2.0")]
+    machine.choose()
+    monkeypatch.setattr(probe, "kernel_source_hash", lambda: "changed")
+    machine.choose()
+    assert machine.tried.count(GPU.name) == 4
+
+
+def test_a_slower_gpu_is_skipped_unless_it_is_named(machine: Trials) -> None:
+    machine.seconds[GPU.name] = 0.03
+    assert machine.choose() == CPU
+    assert machine.choose("gpu") == machine.choose("1") == machine.choose("all") == GPU
+    (line,) = machine.messages
+    assert "Big GPU" in line
+    assert "30.0 ms, and 20.0 ms on the CPU" in line
+
+
+def test_auto_tries_each_kind_of_gpu_once(machine: Trials) -> None:
+    machine.devices += [OTHER_GPU, replace(GPU, index=3)]
+    machine.seconds = {CPU.name: 0.02, OTHER_GPU.name: 0.01}
+    assert machine.choose() == OTHER_GPU
+    assert machine.messages == [f"skipping device {GPU} for this model: it hangs"]
+
+
+def test_numpy_takes_the_place_of_a_missing_cpu_device(machine: Trials) -> None:
+    machine.devices, machine.seconds = [GPU], {}
+    assert machine.choose().type == "numpy"
+
+
+def test_a_named_device_that_failed_is_tried_again(machine: Trials) -> None:
+    del machine.seconds[GPU.name]
+    with pytest.raises(DeviceError, match=r"Big GPU.*it hangs"):
+        machine.choose("gpu")
+    machine.seconds[GPU.name] = 0.01
+    assert machine.choose() == CPU
+    assert machine.choose("gpu") == machine.choose() == GPU
+
+
+def test_local_peers_are_replaced_if_their_gpu_is_skipped(
+    machine: Trials, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    del machine.seconds[GPU.name]
+    monkeypatch.setattr(selection, "icd_files", lambda: ["a driver"])
+    result = Result("run", "iris")
+    with (
+        mock.patch("nodes.run.session.create_launcher") as create,
+        TrainingSession(result, output=tmp_path / "run") as session,
+    ):
+        session.prepare(with_peers(recipe_with(), 2))
+        create.return_value.stop.assert_called_once()
+    jobs = [call.args[0].commands.values() for call in create.call_args_list]
+    assert [[one.arguments[-1] for one in job] for job in jobs] == [["1", "1"], ["0", "0"]]
+    assert (result.device, result.settings["device"]["select"]) == (CPU.label, "auto")
+
+
+@pytest.mark.parametrize("error", [1.1, float("nan")])
+def test_an_error_in_one_gradient_is_found(error: float) -> None:
+    class Faulty(NumpyEngine):
+        def _run(self, operation: Operation, arrays: Any, scalars: Any, *schedule: Any) -> None:
+            super()._run(operation, arrays, scalars, *schedule)
+            if operation.name == "layer_norm_gradient":
+                self._dispatch(arrays[-1].__imul__, error)
+
+    recipe = recipe_with({"units": 8}, {"type": "batch_norm"}, {"type": "layer_norm"})
+    faulty, working, reference = (
+        trial._Step(engine(numpy_device()), recipe, load_dataset(recipe.data))
+        for engine in (Faulty, NumpyEngine, NumpyEngine)
+    )
+    trial._check(working, reference)
+    with pytest.raises(DeviceError, match="wrong result: the gradient of layers"):
+        trial._check(faulty, reference)
