@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from nodes.builtin.inference.serving.service import PredictionService
     from nodes.builtin.inference.trained import TrainedModel, load
     from nodes.builtin.interop.library import export_onnx, import_keras
-    from nodes.builtin.models.file import MODEL_FILE, read_tabular_schema
+    from nodes.builtin.models.file import MODEL_FILE, read_pretrained
     from nodes.builtin.models.model import Model
     from nodes.builtin.models.pretraining.plan import Pretraining
     from nodes.builtin.models.summary import summarize

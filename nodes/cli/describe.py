@@ -26,7 +26,7 @@ from nodes.builtin import (
     load_dataset,
     load_recipe,
     local_sources,
-    read_tabular_schema,
+    read_pretrained,
     resolve_paths,
     summarize,
 )
@@ -95,8 +95,7 @@ def _load_model(
         return trained.model, trained.schema, trained.rows
     with suppress_echo():
         recipe = load_recipe(model, sets=sets or (), flags=flags).config
-        weights = recipe.model.weights
-        dataset = load_dataset(recipe.data, read_tabular_schema(weights) if weights else None)
+        dataset = load_dataset(recipe.data, read_pretrained(recipe.model.weights))
         return Pretraining(recipe.model, recipe.pretrain, dataset).model, dataset.schema, {}
 
 

@@ -19,7 +19,7 @@ from nodes.builtin import (
     measure_step,
     parse_bandwidth,
     parse_latency,
-    read_tabular_schema,
+    read_pretrained,
 )
 from nodes.cli import options
 from nodes.run import peer_config
@@ -92,8 +92,7 @@ def plan(
         **options.data_flags(data, label),
     }
     config = load_recipe(recipe, sets=set_ or (), flags=flags).config
-    weights = config.model.weights
-    dataset = load_dataset(config.data, read_tabular_schema(weights) if weights else None)
+    dataset = load_dataset(config.data, read_pretrained(config.model.weights))
     variants = find_variants(config, dataset)
 
     cluster = replace(counted or _configured(config), replicas=config.cluster.replicas)

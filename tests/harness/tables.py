@@ -12,6 +12,7 @@ import numpy as np
 import nodes
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.builtin.data.interface import InputOptions
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.inputs import open_inputs
 from nodes.builtin.inference.trained import TrainedModel
@@ -26,7 +27,9 @@ def csv_text(table: Mapping[str, Sequence[Any] | np.ndarray], *, header: bool = 
     return "".join(",".join(map(str, row)) + "\n" for row in rows)
 
 
-def load_text(path: Path, content: str | bytes, base: Schema | None = None, **keys: Any) -> Dataset:
+def load_text(
+    path: Path, content: str | bytes, base: Pretrained | None = None, **keys: Any
+) -> Dataset:
     """Write a file, and load it with some `data` keys."""
     path.write_bytes(content.encode() if isinstance(content, str) else content)
     return load_dataset(DataConfig.model_validate({"path": path, **keys}), base)

@@ -2,7 +2,8 @@
 
 Start with `sources.open_source`, which opens every format, and with `dataset.Dataset`, which is what
 training reads. `config` has the recipe's `data` section, and `schema` has what a model remembers about
-its training data. `tabular`, `arrays`, `images` and `text` each implement `interface.Source`.
+its training data. `pretrained` decides what fine-tuning inherits of both.
+`tabular`, `arrays`, `images` and `text` each implement `interface.Source`.
 
     readers/      parse files and data frames; they know nothing about features or models
     tabular/      choose the columns and the label of tabular data, and feed its rows to the pipeline

@@ -12,6 +12,7 @@ from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 
 if TYPE_CHECKING:  # it imports Arrow
@@ -93,15 +94,15 @@ class Source(ABC):
 
 
 class Preparation(NamedTuple):
-    """What the preparation of tabular data depends on, besides the `data` section.
+    """What the preparation of data depends on, besides the `data` section.
 
     Attributes:
-        base: The schema of a model to fine-tune, whose preprocessing and classes are kept.
+        base: The model to fine-tune, whose preprocessing, classes and target scale are kept.
         choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
             sparse.
         directories: Receives the directories of the image files that the data refers to.
     """
 
-    base: Schema | None
+    base: Pretrained | None
     choose_sparse: bool
     directories: set[str]

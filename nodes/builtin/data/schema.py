@@ -26,7 +26,6 @@ class TabularSchema:
         from_query: True if the data was the result of `data.sql`.
         changed: Those of `columns` that the query gave other values under a raw column's name.
         date_formats: The query's raw columns of dates, each with its format.
-        inherited: True if the pipeline extends the pipeline of the base model that was fine-tuned.
         images: For each column of images, the index of its first feature and the shape of one image.
     """
 
@@ -40,7 +39,6 @@ class TabularSchema:
     from_query: bool = False
     changed: tuple[str, ...] = ()
     date_formats: tuple[tuple[str, str], ...] = ()
-    inherited: bool = False
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 
     def __post_init__(self) -> None:
@@ -88,6 +86,7 @@ class Schema:
             string.
         image: How files become features, if the data was a directory of images or videos.
         ids: Set if each example also has ids. `shape` does not count them, and may be (0,).
+        inherited: True if the data was prepared for fine-tuning; see `Pretrained`.
     """
 
     task: Task
@@ -101,6 +100,7 @@ class Schema:
     text_labels: bool = field(default=False, compare=False)
     image: ImageFormat | None = None
     ids: IdSchema | None = None
+    inherited: bool = field(default=False, compare=False)
 
     @property
     def features(self) -> int:

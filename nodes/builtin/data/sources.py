@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
+
+from pydantic import TypeAdapter
 
 from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.arrays.source import ArraySource
@@ -27,6 +28,7 @@ from nodes.builtin.data.images.source import ImageSource
 from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
 from nodes.builtin.data.paths import exists, pattern_root
 from nodes.builtin.data.preparation.caching import identify_files, load_prepared
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.in_memory import (
     is_batched,
     is_frame,
@@ -142,13 +144,13 @@ def save_in_memory(data: Any, directory: Path) -> dict[str, object]:
 
 
 def load_dataset(
-    config: DataConfig, base: Schema | None = None, *, choose_sparse: bool = False
+    config: DataConfig, base: Pretrained | None = None, *, choose_sparse: bool = False
 ) -> Dataset:
     """Return a dataset from the cache, or else read, validate, split and preprocess it.
 
     Args:
         config: A recipe's `data` section.
-        base: The schema of a model to fine-tune. Tabular data keeps its preprocessing and its classes.
+        base: The model to fine-tune, whose preprocessing, classes and target scale the data inherits.
         choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
             sparse. `Schema.ids` is set if it is.
 
@@ -161,10 +163,12 @@ def load_dataset(
             be written.
     """
     config = resolve_paths(config)
-    inherited: object = None
-    if base is not None and base.tabular is not None and config.kind in TABULAR_FORMATS:
-        inherited = [asdict(base.tabular), base.labels]
-    preparation = Preparation(base if inherited else None, choose_sparse, set())
+    inherited = base and [
+        TypeAdapter(Schema).dump_json(base.schema).decode(),
+        base.keys,
+        base.inputs,
+    ]
+    preparation = Preparation(base, choose_sparse, set())
 
     def prepare() -> Dataset:
         with local_sources(config) as local:

@@ -12,6 +12,7 @@ from typing import Any
 from nodes.builtin.data import Dataset
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.config import SOURCE_KEYS
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import DATA_KEY
@@ -73,6 +74,8 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
     # Data passed as arrays lacks the column and class names that the saved model has.
     dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
+    if task.recipe.model.weights is not None:  # see `RecipeTask.start_from`
+        task.untrained_loss = spec.untrained_loss
     return replace(plan, task=task, resume=resume, model_info=task.model_info)
 
 
@@ -108,10 +111,10 @@ def _schema(checkpoint: Checkpoint) -> Schema:
     return Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
 
 
-def tabular_schema(checkpoint: Checkpoint) -> Schema | None:
-    """Return the schema of a checkpoint's model if that is trained on tabular data, otherwise None."""
+def inherited_schema(checkpoint: Checkpoint) -> Pretrained | None:
+    """Return what reproduces the data of a checkpoint whose run fine-tunes a model, otherwise None."""
     schema = _schema(checkpoint)
-    return schema if schema.tabular is not None else None
+    return Pretrained(schema) if schema.inherited else None
 
 
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:

@@ -115,7 +115,7 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
         DataError: Every training row has the same label, so there is nothing to learn.
     """
     name, lines = dataset.name, []
-    if (label := _constant_label(dataset)) is not None:
+    if not dataset.schema.inherited and (label := _constant_label(dataset)) is not None:
         raise DataError(
             f"{name}: the label is {label} in every training row, so there is nothing to learn: is "
             "data.label the right column?"

@@ -11,10 +11,15 @@ from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.peer_count import choose_peers
-from nodes.builtin.driver.resume import check_same_data, resume_plan, stored_recipe, tabular_schema
+from nodes.builtin.driver.resume import (
+    check_same_data,
+    inherited_schema,
+    resume_plan,
+    stored_recipe,
+)
 from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import read_tabular_schema
+from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.models.warm_start import matching_rows, warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
@@ -33,7 +38,6 @@ from nodes.run import (
     with_peers,
 )
 from paramserver.base import echo, pluralize, run_loop, write_atomic
-from paramserver.checkpoint import Checkpoint
 from paramserver.errors import (
     ConfigurationError,
     ParamserverError,
@@ -54,20 +58,6 @@ def _publish(dataset: Dataset, location: str | None) -> None:
             SharedCache(location, dataset.fingerprint()).publish(dataset.store)
     except ParamserverError as error:
         echo(f"cluster.shared_cache: {error}; the workers fetch the data from this machine instead")
-
-
-def _base_schema(recipe: Recipe, checkpoint: Checkpoint | None) -> Schema | None:
-    """Return the schema of the model that a run fine-tunes, so that its preprocessing is reused.
-
-    The result is None if the run does not fine-tune a model of tabular data, or if it resumes a run
-    that did not reuse that preprocessing.
-    """
-    if recipe.model.weights is None:
-        return None
-    if checkpoint is None:
-        return read_tabular_schema(recipe.model.weights)
-    base = tabular_schema(checkpoint)  # the original file may be gone
-    return None if base and base.tabular and not base.tabular.inherited else base
 
 
 class TrainingSession(Session[RecipeTask]):
@@ -139,7 +129,7 @@ class TrainingSession(Session[RecipeTask]):
             UserError: The data is invalid, or is not that of the checkpoint.
         """
         assert self._checkpoint is not None
-        dataset = load_dataset(recipe.data, _base_schema(recipe, self._checkpoint))
+        dataset = load_dataset(recipe.data, inherited_schema(self._checkpoint))
         check_same_data(self._checkpoint, recipe, dataset)
         return dataset
 
@@ -180,8 +170,11 @@ class TrainingSession(Session[RecipeTask]):
         self, recipe: Recipe, schema: Schema | None, dataset: Dataset | None
     ) -> RecipeTask:
         """Load the data unless ``dataset`` is given, and build the model for it."""
-        if dataset is None:
-            dataset = load_dataset(recipe.data, _base_schema(recipe, self._checkpoint))
+        if dataset is None and self._checkpoint is not None:  # `model.weights` may be gone
+            dataset = load_dataset(recipe.data, inherited_schema(self._checkpoint))
+        elif dataset is None:  # data that comes with its ``schema`` is already preprocessed
+            base = read_pretrained(recipe.model.weights) if schema is None else None
+            dataset = load_dataset(recipe.data, base)
         return RecipeTask(recipe, dataset if schema is None else replace(dataset, schema=schema))
 
     def _settle_peers(
@@ -237,6 +230,7 @@ class TrainingSession(Session[RecipeTask]):
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
             notes.append(warm_start(model, recipe.model.weights, weights, dataset.schema))
+            task.start_from(weights)
             plan = replace(plan, weights=weights, rows=matching_rows(model, recipe.model.weights))
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan)
@@ -246,8 +240,10 @@ class TrainingSession(Session[RecipeTask]):
             echo(f"device: {info}")
         echo(repr(plan.task.dataset))
         if plan.task.dataset.schema.target is not None:
+            variances = dataset.manifest.targets.variance  # not 1 if the scale is another model's
+            loss = sum(variances) / len(variances) if dataset.schema.inherited else 1
             notes.append(
-                "the loss is on the standardized target: always predicting the mean gives 1"
+                f"the loss is on the standardized target: always predicting the mean gives {loss:.2g}"
             )
         for note in notes:
             echo(note)

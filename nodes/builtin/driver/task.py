@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -76,6 +77,15 @@ class RecipeTask:
         It is None if the model's loss function has no such reference.
         """
         return untrained_loss(self.model, self.dataset, self.recipe.seed, self.class_weights)
+
+    def start_from(self, weights: Floats) -> None:
+        """Raise `untrained_loss` to the loss of a warm start's ``weights``, if that is greater.
+
+        A trained model can be far worse on new data than an untrained one, without having diverged.
+        """
+        if self.untrained_loss is not None and self.model.size <= MAX_PROBED_PARAMETERS:
+            loss = sample_loss(self.model, self.dataset, weights)
+            self.untrained_loss = max(self.untrained_loss, loss if math.isfinite(loss) else 0.0)
 
     def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
         """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""

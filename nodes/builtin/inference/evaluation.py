@@ -17,6 +17,7 @@ from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.config import PATH_KEYS
 from nodes.builtin.data.encoded import Labels
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.in_memory import DataFrame, is_frame
 from nodes.builtin.inference.baseline import find_warnings
 from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
@@ -184,8 +185,7 @@ def _load_recipe_dataset(
             f"{trained.path}: was trained on the result of a query, which is never run implicitly: "
             f"pass DATA, or --sql {shlex.quote(' '.join(config.sql.split()))}"
         )
-    tabular = trained.schema.tabular
-    base = trained.schema if tabular is not None and tabular.inherited else None
+    base = Pretrained(trained.schema) if trained.schema.inherited else None
     dataset = load_dataset(config.model_copy(update={"sql": sql}), base)
     schema = dataset.schema
     if _in_run_directory(config.path, trained.path) and schema.features == trained.schema.features:

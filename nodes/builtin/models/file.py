@@ -26,7 +26,7 @@ In a classification, apply softmax to get probabilities, or the sigmoid if it is
 
 Metadata (all values are strings):
 
-    format      paramserver-model/12
+    format      paramserver-model/13
     model       JSON with these keys:
         task         classification, regression or multilabel
         shape        shape of one example; its product is the number of features
@@ -42,6 +42,7 @@ Metadata (all values are strings):
         text_labels  true if the labels were an array of strings
         image        how the files of a directory are decoded, resized and normalized, or null
         ids          null, or if examples have ids, their fixed number (fields) or null
+        inherited    true if the model was fine-tuned with the preprocessing of another
     recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
     data        the fingerprint of the prepared dataset, with its splits. Optional.
@@ -51,7 +52,6 @@ Metadata (all values are strings):
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -64,6 +64,7 @@ from pydantic import TypeAdapter, ValidationError
 from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema, Transform
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.models.config import TASK_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
@@ -80,7 +81,8 @@ from paramserver.checkpoint import (
 from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-model/12"
+FORMAT = "paramserver-model/13"
+FORMAT_PREFIX = "paramserver-model/"
 MEAN, FACTOR = "input.mean", "input.factor"
 
 DATA_KEY = "data"
@@ -242,7 +244,7 @@ def map_rows(path: Path, model: Model) -> dict[str, MappedRows]:
 def _parse(path: Path, file: Any) -> SavedModel:
     metadata: Mapping[str, str] = file.metadata() or {}
     file_format = metadata.get("format", "")
-    if not file_format.startswith("paramserver-model/"):
+    if not file_format.startswith(FORMAT_PREFIX):
         raise ModelError(f"{path}: not a paramserver model: its metadata has no format {FORMAT!r}")
     if file_format != FORMAT:
         raise ModelError(
@@ -308,28 +310,22 @@ def _check_pipeline(path: Path, tabular: TabularSchema, schema: Schema) -> None:
         raise ModelError(f"{path}: corrupt: its pipeline makes {width} features, not {list(shape)}")
 
 
-def read_tabular_schema(path: Path) -> Schema | None:
-    """Return the schema in a model file if the model was trained on tabular data.
+def read_pretrained(path: Path | None) -> Pretrained | None:
+    """Describe the model in `model.weights`, or return None if paramserver did not write that file.
 
-    The result is None for any other file.
+    The warm start reports any problem with another program's file.
 
     Raises:
-        ModelError: The file holds a model of tabular data, but is corrupt.
+        ModelError: The model is corrupt, or has another version of the format.
     """
     try:
-        metadata = MappedTensors(path).metadata
-        is_tabular = metadata["format"] == FORMAT and json.loads(metadata["model"])["tabular"]
-    except (BadCheckpoint, ValueError, LookupError, TypeError, RecursionError):
+        if path is None or not MappedTensors(path).metadata["format"].startswith(FORMAT_PREFIX):
+            return None
+    except (BadCheckpoint, LookupError):
         return None
-    return read_model(path).schema if is_tabular else None
-
-
-def read_recipe(path: Path) -> dict[str, Any]:
-    """Return the recipe in a model file, without reading the weights.
-
-    The result is empty if the file has no recipe.
-    """
-    return read_json_metadata(path, "recipe")
+    data = read_json_metadata(path, "recipe").get("data")
+    saved, keys = read_model(path), data if isinstance(data, dict) else {}
+    return Pretrained.of(saved.schema, keys, saved.model.config.inputs)
 
 
 def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:

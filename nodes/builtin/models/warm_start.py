@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
-from nodes.builtin.data import Schema, Transform
-from nodes.builtin.models.file import FACTOR, MEAN, MODEL_FILE, read_tabular_schema
-from nodes.builtin.models.graph import INPUT_VERTEX, feature_indices
+from nodes.builtin.data import Schema
+from nodes.builtin.models.file import MODEL_FILE, read_pretrained
+from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.dense import Dense
-from nodes.builtin.models.layers.merging import Slice
 from nodes.builtin.models.layers.sequences import DenseEmbedding
 from nodes.builtin.models.layers.sparse import SparseEmbedding
 from nodes.builtin.models.layers.wrappers import unwrap
@@ -25,12 +22,10 @@ from paramserver.checkpoint import MappedRows
 from paramserver.errors import BadCheckpoint
 
 MAX_LISTED_NAMES = 6
-MAX_RESCALE = 5.0
-"""The limit on the changes in standardization for which a warm start adjusts the loaded weights.
+NEW_CLASS_MARGIN = 10.0
+"""How far the logit of a new class starts below the mean logit of the classes that a model has.
 
-A feature's weights are not adjusted if its standard deviation grew by more than this factor, or if its
-mean moved by more than this many standard deviations. They would be extrapolating far outside the range
-that they were trained on.
+The class then has a probability below ``exp(-margin)`` for every input.
 """
 
 
@@ -38,10 +33,8 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
     """Load the tensors of a file that match the model's by name and shape.
 
     Classes, a language model's characters and the features of tabular data are matched by name too. The
-    weights of a new feature start at 0, so that it does not disturb what was learned.
-
-    If both the file's model and the new data use standardized features, the dense layers that read
-    the features directly are rescaled to the new mean and standard deviation.
+    weights of a new feature start at 0, and a new class starts as improbable, so that neither disturbs
+    what was learned.
 
     Args:
         model: The model to initialize.
@@ -50,18 +43,19 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
         schema: The description of the new data.
 
     Returns:
-        A log line that lists the randomly initialized layers, the frozen layers, and the layers
-        that could not be rescaled. It also counts the `matching_rows`, which the caller uploads.
+        A log line that lists the randomly initialized layers, the frozen layers, and any
+        difference in scaling. It also counts the `matching_rows`, which the caller uploads.
 
     Raises:
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
-    classes, features = schema.class_names, _match_features(model, path, schema)
+    base = pretrained.schema if (pretrained := read_pretrained(path)) else None
+    classes, features = schema.labels, _match_features(model, path, base, schema)
+    known = _class_indices(base, schema)
     try:
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
-            known = _class_indices(file.metadata() or {}) if classes else {}
             axes = _class_axes(model) if known else {}
             needed = {tensor.name: list(tensor.shape) for tensor in model.layout}
             for name, axis in axes.items():
@@ -84,11 +78,11 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
                 if (axis := axes.get(tensor.name, -1)) < 0:
                     target[...] = values
                     continue
-                indices = [known[classes[index]] for index in shared]
-                np.moveaxis(target, axis, 0)[shared] = np.moveaxis(values, axis, 0)[indices]
-            old = Transform()
-            if shapes.get(MEAN) == shapes.get(FACTOR) == [model.inputs]:
-                old = Transform(mean=file.get_tensor(MEAN), factor=file.get_tensor(FACTOR))
+                target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
+                if model.positions == 1:  # the logits of a multi-label model are independent
+                    mean = values.mean(axis=0) if schema.task == "classification" else 0.0
+                    target[...] = mean - (NEW_CLASS_MARGIN if values.ndim == 1 else 0.0)
+                target[shared] = values[[known[classes[index]] for index in shared]]
     except FileNotFoundError:
         raise ModelError(f"model.weights: {path}: no such file") from None
     except IsADirectoryError:
@@ -124,7 +118,7 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
     if model.sparse_tables:
         counts = [f"{len(rows.get(name, ())):,} in layer {name}" for name in model.sparse_tables]
         text += f"; rows: {join_first(counts, MAX_LISTED_NAMES)}"
-    if moved := _moved_fields(model, path, schema):
+    if moved := _moved_fields(model, base, schema):
         text += (
             f"; the columns {join_first(moved, MAX_LISTED_NAMES)} take the places of others in that "
             "file, so a layer that reads the embeddings by position must adapt"
@@ -137,10 +131,10 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
             "; the classes are in another order than in that file, and are matched by position, "
             "because the output layer is not dense"
         )
-    if unscaled := _rescale(model, weights, names, old, schema.transform):
+    if base is not None and (differences := _scaled_differently(base, schema)):
         text += (
-            f"; features are scaled differently than in that file for {_format_layers(unscaled)}: "
-            "scale them yourself, and set data.standardize = false"
+            f"; the {' and the '.join(differences)} are scaled differently than in that file, so "
+            "training does not start from its predictions"
         )
     return text
 
@@ -160,7 +154,7 @@ def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
 
 
 def _match_features(
-    model: Model, path: Path, schema: Schema
+    model: Model, path: Path, base: Schema | None, schema: Schema
 ) -> dict[str, tuple[npt.NDArray[np.intp], int]]:
     """Match the features of the new tabular data with the features of a model file, by name.
 
@@ -173,7 +167,6 @@ def _match_features(
     Raises:
         ModelError: The features differ, and another kind of layer reads them by position.
     """
-    base = read_tabular_schema(path) if schema.tabular is not None else None
     if base is None or base.tabular is None or schema.tabular is None:
         return {}
     from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
@@ -182,7 +175,13 @@ def _match_features(
     if old == new:
         return {}
     index = {name: row for row, name in enumerate(old)}
-    rows = np.array([index.get(name, -1) for name in new], np.intp)
+    # A category that is new to the vocabulary used to be one of its column's other categories.
+    others = {
+        f"{n.removesuffix(':other')}=": row for n, row in index.items() if n.endswith(":other")
+    }
+    for name in (name for name in new if name not in index):
+        index[name] = next((row for start, row in others.items() if name.startswith(start)), -1)
+    rows = np.array([index[name] for name in new], np.intp)
     shared, matches = (rows >= 0).any(), {}
     for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
@@ -200,7 +199,7 @@ def _match_features(
     return matches
 
 
-def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
+def _moved_fields(model: Model, base: Schema | None, schema: Schema) -> list[str]:
     """Return the quoted names of the id columns that have changed position since the file's model.
 
     A `sparse_embedding` layer outputs its embeddings in column order, so the layers after it were
@@ -208,8 +207,7 @@ def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
     a layer.
     """
     by_position = any(isinstance(unwrap(one.layer), SparseEmbedding) for one in model.vertices)
-    base = read_tabular_schema(path) if by_position and schema.tabular is not None else None
-    if base is None or base.tabular is None or schema.tabular is None:
+    if not by_position or base is None or base.tabular is None or schema.tabular is None:
         return []
     from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
 
@@ -217,15 +215,18 @@ def _moved_fields(model: Model, path: Path, schema: Schema) -> list[str]:
     return [repr(name) for name, before in zip(new, old, strict=False) if name != before]
 
 
-def _class_indices(metadata: Mapping[str, str]) -> dict[str, int]:
-    """Return the index of each class name in a model file's metadata.
+def _class_indices(base: Schema | None, schema: Schema) -> dict[str, int]:
+    """Return the index of each class of the file's model by name, or nothing to match by position.
 
-    The result is empty if the file was written by another program.
+    Classes are matched by position if the file was written by another program, or if only one side has
+    names for them.
     """
-    if not metadata.get("format", "").startswith("paramserver-model/"):
+    if base is None or not schema.labels:
         return {}
-    names = dict(json.loads(metadata.get("model", "{}"))).get("class_names", ())
-    return {name: index for index, name in enumerate(names)}
+    named = base.class_names and schema.class_names
+    if not named and set(base.labels).isdisjoint(schema.labels):
+        return {}
+    return {name: index for index, name in enumerate(base.labels)}
 
 
 def _class_axes(model: Model) -> dict[str, int]:
@@ -240,43 +241,14 @@ def _class_axes(model: Model) -> dict[str, int]:
     return axes
 
 
-def _rescale(
-    model: Model, weights: Floats, loaded: Collection[str], old: Transform, new: Transform
-) -> list[str]:
-    """Adjust the loaded weights to a change in the standardization of the features.
-
-    The file's model was trained on features standardized by `old`. After the adjustment, a layer gives
-    the same output for features standardized by `new`. Only plain dense layers can be adjusted.
-
-    Returns:
-        The names of the layers that read the features but could not be adjusted.
-    """
-    if old.mean is None or old.factor is None or new.mean is None or new.factor is None:
-        return []
-    varied = old.factor != 1  # a constant feature's weights were not trained
-    factor = np.where(varied, old.factor / new.factor, 1.0)
-    offset = np.where(varied, (new.mean - old.mean) * old.factor, 0.0)
-    extreme = (factor > MAX_RESCALE) | (np.abs(offset) > MAX_RESCALE)
-    factor[extreme], offset[extreme] = 1.0, 0.0
-    if (factor == 1).all() and (offset == 0).all():
-        return []
-    unscaled = []
-    for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
-        layer = vertex.layer
-        per_input = (feature_indices(model.vertices, source) for source in vertex.sources)
-        features = next((indices for indices in per_input if indices is not None), None)
-        if features is None or isinstance(layer, Slice):
-            continue
-        if tensors and tensors[0].name not in loaded:
-            continue
-        if not isinstance(layer, Dense) or layer.steps is not None or layer.max_norm is not None:
-            unscaled.append(vertex.name)
-            continue
-        weight, bias = (weights[tensor.span] for tensor in tensors)
-        values = weight.reshape(tensors[0].shape).astype(np.float64)
-        bias += offset[features] @ values
-        weight[:] = (factor[features, None] * values).reshape(-1)
-    return unscaled
+def _scaled_differently(base: Schema, schema: Schema) -> list[str]:
+    """Return which of "features" and "targets" have another scale in the data than in the model."""
+    if schema.tabular is None:
+        features = base.tabular is not None or base.transform != schema.transform
+    else:  # preparing the data has reported each column
+        features = base.tabular is None and base.features != schema.features
+    targets = base.task == schema.task and base.target != schema.target
+    return ["features"] * features + ["targets"] * targets
 
 
 def _format_layers(names: list[str]) -> str:

@@ -9,7 +9,6 @@ import contextlib
 import shlex
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,11 +16,13 @@ import numpy.typing as npt
 
 from nodes.builtin.data import Dataset, Schema, load_dataset
 from nodes.builtin.data.arrays.npz import read_y
-from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig
+from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, Task
 from nodes.builtin.data.label_encoding import label_key
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
-from nodes.builtin.models.file import read_model, read_tabular_schema
+from nodes.builtin.models.file import read_model
+from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.recipe import sparse_defaults
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.dense_defaults import PATIENCE, DataSize, default_model, default_training
@@ -38,12 +39,15 @@ MIN_VALIDATION_ROWS = 20
 """The smallest validation split. Fewer rows are too noisy to select an epoch, and are trained on."""
 
 
-def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> dict[str, Any]:
+def infer_recipe(
+    recipe: Recipe, given: Collection[str], base: Pretrained | None, *, own_model: bool
+) -> dict[str, Any]:
     """Prepare a recipe's dataset, and choose a model and training settings that fit it.
 
     Args:
         recipe: The recipe, with only the user's settings and the defaults.
-        given: The dotted keys that the user set.
+        given: The dotted keys that the user set, or that come from ``base``.
+        base: The model in `model.weights`, if paramserver wrote that file.
         own_model: True if the user has supplied a model, which will replace the model that this
             function chooses.
 
@@ -56,12 +60,11 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
     config, solves = recipe.data, recipe.train.solver is not None
     if config.kind == "images":
         with local_sources(resolve_paths(config)) as local:
-            document = infer_directory_recipe(local, given)
-        return document | {"model": _inherited_model(recipe.model.weights) or document["model"]}
+            document = infer_directory_recipe(local, given, base)
+        return document | {"model": _inherited_model(recipe, config.task) or document["model"]}
     data = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
-    base = read_tabular_schema(recipe.model.weights) if recipe.model.weights is not None else None
-    if base is not None and base.ids is not None and not own_model and "data.sparse" not in given:
+    if base and base.schema.ids is not None and not own_model and "data.sparse" not in given:
         data["sparse"] = True
     choose = not own_model and _may_be_sparse(recipe, given)
     load = partial(load_dataset, base=base, choose_sparse=choose)
@@ -79,13 +82,14 @@ def infer_recipe(recipe: Recipe, given: Collection[str], *, own_model: bool) -> 
         )
         with mute_notes():
             dataset = load(config.model_copy(update=data), choose_sparse=False)
+    inherited = _inherited_model(recipe, dataset.task)
     if dataset.schema.tabular is not None and dataset.schema.image_spans:
-        return image_recipe(dataset, given, data)
+        document = image_recipe(dataset, given, data)
+        return document | {"model": inherited or document["model"]}
     if config.kind in TABULAR_FORMATS and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
-    inherited = _inherited_model(recipe.model.weights)
     if base is not None and inherited is not None and not own_model:
-        _check_inherited_classes(inherited, base, dataset.schema)
+        _check_inherited_classes(inherited, base.schema, dataset.schema)
     own_model = own_model or inherited is not None
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
         return image_recipe(dataset, given, data)
@@ -176,20 +180,32 @@ def _load_validated(config: DataConfig, load: Callable[[DataConfig], Dataset]) -
     return dataset if len(dataset.validation) >= MIN_VALIDATION_ROWS else None
 
 
-def _inherited_model(weights: Path | None) -> dict[str, Any] | None:
+def _inherited_model(recipe: Recipe, task: Task) -> dict[str, Any] | None:
     """Return the `model` section of the model to fine-tune, or None if it cannot be reused.
 
     The default layers for the new data might not match that model's weights.
     """
     try:
-        config = read_model(weights).model.config if weights is not None else None
+        saved = read_model(recipe.model.weights) if recipe.model.weights is not None else None
     except ModelError:  # it may be another program's file; the warm start reports any problem
         return None
-    if config is None or config.outputs is not None:
+    if saved is None or (saved.model.config.outputs is not None and saved.schema.task != task):
         return None
-    model = config.model_dump(mode="json", exclude_none=True)
-    model["layers"][-1].pop("units", None)  # the classes may differ
-    return {key: value for key, value in model.items() if key not in ("loss", "weights")}
+    model = saved.model.config.model_dump(mode="json", exclude_none=True)
+    layers = model["layers"]
+    if "outputs" not in model:
+        layers[-1].pop("units", None)  # the classes may differ
+    if saved.schema.task != task:
+        model.pop("loss", None)
+    # An id without a row counts as zeros, so a new row starts from zeros too. The factors of a
+    # factorization machine cannot: the gradient of a product of zeros is zero.
+    if all(layer.get("type") != "factorization_machine" for layer in layers):
+        for layer in layers:
+            if layer.get("type") in SPARSE_TYPES and not (
+                layer.get("frozen") or layer.get("activation")
+            ):
+                layer["init_scale"] = 0.0
+    return model
 
 
 def _check_inherited_classes(model: dict[str, Any], base: Schema, schema: Schema) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,8 +11,7 @@ import numpy as np
 from nodes.builtin.data import Dataset, Schema, load_dataset
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.images.folders import list_media
-from nodes.builtin.models.file import read_model
-from nodes.errors import ModelError
+from nodes.builtin.data.pretrained import Pretrained
 from paramserver.base import echo, suppress_echo
 
 FILTERS = (16, 32, 64)
@@ -40,7 +38,9 @@ PATIENCE = 5
 Layer = dict[str, Any]
 
 
-def infer_directory_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
+def infer_directory_recipe(
+    config: DataConfig, given: Collection[str], base: Pretrained | None
+) -> dict[str, Any]:
     """Prepare a directory of images or videos, and return a recipe document that fits it."""
     assert config.path is not None
     data: dict[str, Any] = {"source": "images"}
@@ -48,22 +48,8 @@ def infer_directory_recipe(config: DataConfig, given: Collection[str]) -> dict[s
     if has_choice and len(list_media(config.path)) >= MIN_VALIDATED_FILES:
         data["validation"] = 0.1
     with suppress_echo():  # the notes are printed when the data is loaded for training
-        dataset = load_dataset(config.model_copy(update=data))
+        dataset = load_dataset(config.model_copy(update=data), base)
     return image_recipe(dataset, given, data)
-
-
-def inherited_steps(config: DataConfig, weights: Path) -> list[dict[str, Any]]:
-    """Return the image steps of the model to fine-tune, unless ``config`` has its own.
-
-    Steps fitted to the new images could give another size or scale than the weights expect.
-    """
-    if config.pipeline or config.image_size is not None:
-        return []
-    try:
-        image = read_model(weights).schema.image
-    except ModelError:  # it may be another program's file; the warm start reports any problem
-        return []
-    return [step.model_dump(mode="json") for step in image.steps] if image else []
 
 
 def image_recipe(dataset: Dataset, given: Collection[str], data: dict[str, Any]) -> dict[str, Any]:

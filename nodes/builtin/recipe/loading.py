@@ -15,13 +15,13 @@ from nodes.builtin.data.config import (
     PATH_KEYS,
     TABULAR_FORMATS,
     UNSUPPORTED_SUFFIXES,
-    DataConfig,
     dataset_name,
     infer_source,
 )
 from nodes.builtin.data.paths import exists, is_pattern, pattern_root
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.models.config import ModelConfig
-from nodes.builtin.models.file import read_recipe
+from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.recipe.config import Recipe
 from nodes.run import (
     RECIPE_FILE,
@@ -104,27 +104,36 @@ def load_recipe(
     if "model" in document:
         document |= model_override
 
-    layers = partial(load, name=name, environ=environ, aliases=ENV_ALIASES, sets=sets, flags=flags)
+    layers = partial(load, Recipe, name=name, environ=environ, aliases=ENV_ALIASES)
+    keys = {text: text.partition("=")[0].strip() for text in sets}
+    keys |= {key: key for key, value in flags.items() if value is not None}
+    # An override of one layer, such as `model.layers.1.frozen`, must wait until there are layers.
+    has_layers = (
+        "model" in document or model_override or {"model", "model.layers"} & {*keys.values()}
+    )
+    late = {
+        one: key for one, key in keys.items() if not has_layers and key.startswith("model.layers.")
+    }
 
-    def merged(document: Mapping[str, object]) -> LoadedConfig[Recipe]:
-        return layers(Recipe, document={"name": stem, **document})
+    def without_model() -> LoadedConfig[Recipe]:
+        """Load the keys that are known so far, with a placeholder for a model that is inferred."""
+        return layers(
+            document={"name": stem, "model": {"layers": [{}]}, **document, **model_override},
+            sets=[text for text in sets if text not in late],
+            flags={key: value for key, value in flags.items() if key not in late},
+        )
 
-    preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+    preliminary = without_model()
     if preliminary.config.data.needs_listing:
         from nodes.builtin.data.remote.mirror import local_sources  # slow to import
 
         with local_sources(preliminary.config.data) as local:
             document["data"] = {**document.get("data", {}), "source": local.kind}
-        preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
-    if (weights := preliminary.config.model.weights) and (keys := _imported_data_keys(weights)):
-        document["data"] = {**keys, **document.get("data", {})}
-        preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
-    if preliminary.config.model.weights is not None and preliminary.config.data.kind == "images":
-        from nodes.builtin.recipe.image_defaults import inherited_steps  # slow to import
-
-        if steps := inherited_steps(preliminary.config.data, preliminary.config.model.weights):
-            document["data"] = {**document.get("data", {}), "pipeline": steps}
-            preliminary = merged({"model": {"layers": [{}]}, **document, **model_override})
+        preliminary = without_model()
+    if (base := read_pretrained(preliminary.config.model.weights)) is not None:
+        inherited = _inherited_keys(base, preliminary)
+        document["data"] = {**inherited, **document.get("data", {})}
+        preliminary = without_model()
     if "model" not in document:
         from nodes.builtin.recipe.auto import infer_recipe, infer_task  # slow to import
 
@@ -133,12 +142,12 @@ def load_recipe(
             for key, source in preliminary.provenance.items()
             if source != DEFAULT
             and not (source == name and key.startswith("model."))  # placeholder
-        }
+        } | {*late.values()}
         known = with_absolute_paths(preliminary.config)
         inferred: dict[str, Any] = (
             {"data": infer_task(known.data, given), "model": {"layers": [{}]}}
             if data_only
-            else infer_recipe(known, given, own_model=model is not None)
+            else infer_recipe(known, given, base, own_model=model is not None)
         )
         if known.train.solver is not None:
             inferred["train"] = {}  # the inferred keys apply only to optimizers
@@ -146,7 +155,7 @@ def load_recipe(
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}
-    loaded = merged(document)
+    loaded = layers(document={"name": stem, **document}, sets=sets, flags=flags)
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)
     check_momentum_is_used(loaded, name)
@@ -158,12 +167,22 @@ def load_recipe(
     return LoadedConfig(with_absolute_paths(config), provenance)
 
 
-def _imported_data_keys(weights: Path) -> dict[str, object]:
-    """Return the `data` keys that keep the inputs of an imported model as it expects them."""
-    data = read_recipe(weights).get("data")
-    if not isinstance(data, dict) or not data.get("example_shape"):
-        return {}
-    return {key: data[key] for key in ("example_shape", *DataConfig.UNSCALED) if key in data}
+def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str, Any]:
+    """Return the `data` keys that a recipe leaves to the model that it fine-tunes.
+
+    Raises:
+        ConfigurationError: That model was trained on a query, and the recipe has none. A model file
+            may come from anyone, so nothing in it is run unless the user asks for it.
+    """
+    data, query = loaded.config.data, base.keys["sql"] if base.keys else None
+    if query and data.sql is None and data.kind in TABULAR_FORMATS:
+        raise ConfigurationError(
+            "model.weights: was trained on the result of a query, which is never run implicitly: add "
+            f"--set {shlex.quote('data.sql=' + ' '.join(str(query).split()))}, or "
+            "--set 'data.sql=FROM data' if the data is already its result"
+        )
+    given = (key for key, source in loaded.provenance.items() if source != DEFAULT)
+    return base.defaults(data, (key.split(".")[1] for key in given if key.startswith("data.")))
 
 
 def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:

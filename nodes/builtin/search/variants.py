@@ -10,7 +10,7 @@ import numpy as np
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import read_tabular_schema
+from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.recipe.config import OPERATIONAL_SECTIONS, Recipe
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.ranking import EPOCH_METRICS, check_metric, is_maximized
@@ -115,8 +115,7 @@ def _is_within(key: str, sections: Iterable[str]) -> bool:
 
 
 def _load(recipe: Recipe) -> Dataset:
-    weights = recipe.model.weights
-    return load_dataset(recipe.data, read_tabular_schema(weights) if weights is not None else None)
+    return load_dataset(recipe.data, read_pretrained(recipe.model.weights))
 
 
 class TrialRecipes:

@@ -16,6 +16,7 @@ from nodes.builtin.data.encoded import Encoded, Labels, RawFeatures
 from nodes.builtin.data.pipeline.scaling import Transform, chunks
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
 from nodes.run import Progress
@@ -79,6 +80,7 @@ def assemble(
     pixels: bool,
     class_names: tuple[str, ...] = (),
     scale: float = PIXEL_SCALE,
+    base: Pretrained | None = None,
     **details: Any,
 ) -> Dataset:
     """Hold out the missing splits, fit the feature transform and write the dataset to the cache.
@@ -98,6 +100,7 @@ def assemble(
         pixels: Multiply the features by ``scale`` instead of standardizing them.
         class_names: The class names; empty if the classes are integers from 0.
         scale: The factor for pixels.
+        base: The model to fine-tune, whose transform and target scale are used instead.
         **details: Further fields of the `Schema`.
 
     Raises:
@@ -115,11 +118,16 @@ def assemble(
     if not splitter.sizes["train"]:
         raise DataError(f"{name}: the training split is empty: add rows, or lower data.test")
     splits = splitter.assign(train.y.astype(np.int32, copy=False) if classes else len(train.y))
-    fitted = RowView(train.x, np.flatnonzero(splits == TRAIN))
-    transform = (
-        Transform(scale) if pixels else Transform.fit(fitted, standardize=config.standardize)
-    )
-    del fitted
+    if base is not None and (transform := base.transform(config, shape)) is not None:
+        shape = base.schema.shape  # the new examples may be flat
+    elif pixels:
+        transform = Transform(scale)
+    else:
+        transform = Transform.fit(
+            RowView(train.x, np.flatnonzero(splits == TRAIN)), standardize=config.standardize
+        )
+    if base is not None:
+        details |= {"target": base.target(config, outputs), "inherited": True}
     named: dict[SplitName, Examples | None] = {
         "train": train,
         "validation": validation,

@@ -12,6 +12,7 @@ from nodes.builtin.data.arrays.npz import NamedArray, attach_labels, flatten_row
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.idx import find_images_file, find_labels_file, read_idx
 from nodes.errors import DataError
 from paramserver_kernels.device.cache import preferred_directory, user_directory
@@ -35,7 +36,7 @@ IDLE_TIMEOUT = 8.0
 _log = logging.getLogger(__name__)
 
 
-def load_mnist(config: DataConfig) -> Dataset:
+def load_mnist(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     """Load MNIST from `data.path`, `data.root` or the cache, in this order, or else download it.
 
     Raises:
@@ -55,7 +56,9 @@ def load_mnist(config: DataConfig) -> Dataset:
             raise DataError(f"{images}: image size differs from the training images")
         splits.append(attach_labels(flatten_rows(str(images), x), y, digits))
     pixels = config.rescale_pixels is not False
-    return assemble("mnist", config, *splits, outputs=CLASSES, shape=shape, pixels=pixels)
+    return assemble(
+        "mnist", config, *splits, outputs=CLASSES, shape=shape, pixels=pixels, base=base
+    )
 
 
 def find_mnist(config: DataConfig) -> Path:

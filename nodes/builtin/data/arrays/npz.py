@@ -17,6 +17,7 @@ from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import RawFeatures, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.scaling import chunks
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
 from nodes.errors import DataError
 from paramserver.base import echo, join_first
@@ -47,7 +48,7 @@ class NamedArray(NamedTuple):
     values: npt.NDArray[Any]
 
 
-def load_npz(config: DataConfig) -> Dataset:
+def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     """Load features and labels from an .npz file, with its test and validation splits if it has any.
 
     See `find_arrays` for the accepted array names. Features are numeric [rows, …]; channels-last
@@ -77,7 +78,9 @@ def load_npz(config: DataConfig) -> Dataset:
     if config.class_names is not None:
         encoder = LabelEncoder(config.class_names, accept_indices=True)
     elif config.task == "classification":
-        encoder = fit_label_encoder(class_keys(*y)[0], y.location, config.classes)
+        found = class_keys(*y)[0]
+        encoder = base.classes(config, found, y.location) if base else None
+        encoder = encoder or fit_label_encoder(found, y.location, config.classes)
     rows = {
         subset: attach_labels(flat[subset], y, encoder, config.task)
         for subset, (_, y) in arrays.items()
@@ -102,6 +105,7 @@ def load_npz(config: DataConfig) -> Dataset:
         outputs=len(names) or train.y.shape[1],
         shape=tuple(int(n) for n in x.values.shape[1:]) or (1,),
         pixels=bool(pixels),
+        base=base,
         class_names=() if names == tuple(map(str, range(len(names)))) else names,
         text_labels=y.values.dtype.kind in "US",
     )

@@ -52,7 +52,7 @@ class ArraySource(Source):
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
         """Split and preprocess the arrays for training, and write the result to the data cache."""
         loaders = {"digits": load_digits, "iris": load_iris, "mnist": load_mnist}
-        return loaders.get(config.kind, npz.load_npz)(config)
+        return loaders.get(config.kind, npz.load_npz)(config, preparation.base)
 
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:

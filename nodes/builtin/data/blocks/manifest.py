@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
 
-FORMAT = "paramserver-data/4"
+FORMAT = "paramserver-data/5"
 HASH_PATTERN = r"^[0-9a-f]{64}$"
 
 SplitName = Literal["train", "validation", "test"]
@@ -86,7 +86,7 @@ class Manifest(_Record):
         windows: For a text, the number of training windows that are sampled per epoch.
     """
 
-    format: Literal["paramserver-data/4"] = "paramserver-data/4"
+    format: Literal["paramserver-data/5"] = "paramserver-data/5"
     data_schema: Schema
     splits: dict[SplitName, SplitInfo] = Field(min_length=len(SPLITS))
     dtype: Literal["float32", "uint8", "uint16"]

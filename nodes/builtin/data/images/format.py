@@ -28,8 +28,6 @@ from nodes.builtin.data.pipeline.config import (
     Means,
     ResizeMode,
     Size,
-    Step,
-    StepConfig,
 )
 from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.config import Section
@@ -154,18 +152,6 @@ class ImageFormat(Section):
         planes, area = (self.frames or 1) * self.channels, math.prod(self.shape[-2:])
         mean, std = (np.resize(v, planes).repeat(area) * 255.0 for v in (self.mean, self.std))
         return Transform(mean=mean, factor=1 / std)
-
-    @property
-    def steps(self) -> tuple[StepConfig, ...]:
-        """The explicit pipeline steps that reproduce this format, whatever data they are fitted to."""
-        keys = {"channels": self.channels, "background": self.background}
-        first = (
-            Step("decode_video", frames=self.frames, channels=self.channels)
-            if self.frames
-            else Step("decode_image", **keys)
-        )
-        edits = (Step(**edit.model_dump(exclude_none=True)) for edit in self.edits)
-        return (first, *edits, Step("normalize", mean=self.mean, std=self.std))
 
     def describe(self) -> str:
         """Return the steps on one line, each with what it produces."""

@@ -24,6 +24,7 @@ from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, l
 from nodes.builtin.data.pipeline.config import DECODING_STEPS, Step
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES, TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
+from nodes.builtin.data.pretrained import SCALING_KEYS, Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
 from nodes.run import Progress
@@ -38,7 +39,7 @@ class ImageSource(Source):
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
         """Decode and split the image or video files for training, and write them to the data cache."""
-        return load_images(config)
+        return load_images(config, preparation.base)
 
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
@@ -65,7 +66,7 @@ class ImageSource(Source):
         yield ModelInputs(len(files), chunks, files)
 
 
-def load_images(config: DataConfig) -> Dataset:
+def load_images(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     """Prepare the directory `data.path`, which has one subdirectory per class.
 
     Pixels are stored as bytes and normalized per minibatch, unless they have more than 8 bits.
@@ -78,12 +79,14 @@ def load_images(config: DataConfig) -> Dataset:
     assert config.path is not None
     splits = _find_splits(config)
     train = splits["train"]
-    if len(classes := set(train.labels)) < 2:
+    classes, location = set(map(label_key, train.labels)), str(config.path)
+    encoder = base.classes(config, classes, location) if base else None
+    if encoder is None and len(classes) < 2:
         raise DataError(
             f"{config.path}: found only one class, {train.labels[0]!r}: put each class in its own "
             "subdirectory"
         )
-    encoder = fit_label_encoder(list(map(label_key, classes)), str(config.path), config.classes)
+    encoder = encoder or fit_label_encoder(classes, location, config.classes)
     labels = [encode_labels(split, encoder) for split in splits.values()]
     name, counts = config.path.name, np.bincount(labels[0])
     splitter = Splitter(
@@ -91,9 +94,18 @@ def load_images(config: DataConfig) -> Dataset:
     )
     codes = [np.full(len(s.files), SPLIT_CODES[key], np.uint8) for key, s in splits.items()]
     codes[0] = splitter.assign(labels[0])
-    image = _fit(config, [train.files[row] for row in np.flatnonzero(codes[0] == TRAIN)])
+    image = _inherited_format(config, base) if base else None
+    image = image or _fit(config, [train.files[row] for row in np.flatnonzero(codes[0] == TRAIN)])
     transform, outputs = image.transform, len(encoder.names)
-    schema = Schema("classification", image.shape, outputs, encoder.names, transform, image=image)
+    schema = Schema(
+        "classification",
+        image.shape,
+        outputs,
+        encoder.names,
+        transform,
+        image=image,
+        inherited=base is not None,
+    )
     files = [file for split in splits.values() for file in split.files]
     y, split_of = np.concatenate(labels), np.concatenate(codes)
     with BlockWriter(name, config, schema) as writer:
@@ -132,6 +144,18 @@ def find_split(directory: Path, split: SplitName, *, video: bool) -> LabeledFile
     if len(splits) > 1:
         echo(f"{directory}: using its {chosen} split")
     return splits[chosen]
+
+
+def _inherited_format(config: DataConfig, base: Pretrained) -> ImageFormat | None:
+    """Return the format of the model to fine-tune, unless it has none or the user has changed it."""
+    assert config.path is not None
+    schema = base.schema
+    if base.changed(config, "pipeline", "image_size", *SCALING_KEYS):
+        return None
+    if schema.image is None and schema.transform.scale == PIXEL_SCALE:  # arrays of pixels
+        with contextlib.suppress(DataError):
+            return model_format(config.path, schema)
+    return schema.image
 
 
 def _fit(config: DataConfig, files: Sequence[str]) -> ImageFormat:

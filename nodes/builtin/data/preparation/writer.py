@@ -73,8 +73,8 @@ class BlockWriter:
         name: The dataset's name, for messages.
         config: A recipe's `data` section, of which the writer applies `shift_augmentation`,
             `reconstruct` and `standardize_target`.
-        schema: The description of the examples. The writer fits its `target`. Its `transform`
-            is applied per minibatch, and only to features of an integer type.
+        schema: The description of the examples. The writer fits its `target`, unless it has
+            one. Its `transform` is applied per minibatch, and only to features of an integer type.
 
     Raises:
         DataError: ``config`` asks for something that this kind of data does not support.
@@ -305,7 +305,7 @@ class BlockWriter:
         if reconstruct:
             schema = replace(schema, task="regression", outputs=schema.features, class_names=())
         elif moments and schema.task == "regression" and self._config.standardize_target:
-            schema = replace(schema, target=moments.scale())
+            schema = replace(schema, target=schema.target or moments.scale())
         return Manifest(
             data_schema=schema,
             splits={

@@ -2,84 +2,174 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+import numpy as np
 import pyarrow as pa
 from pydantic import ValidationError
 
+from nodes.builtin.data.config import DataConfig, drop_columns_option
+from nodes.builtin.data.dataset import PIXEL_SCALE
+from nodes.builtin.data.pipeline.config import Step
+from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
 from nodes.builtin.data.pipeline.fitted import FittedPipeline, FittedStep, advance, apply_operation
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import SelectSparse
+from nodes.builtin.data.pipeline.operations.numbers import Impute, Scale
 from nodes.builtin.data.pipeline.operations.text import TfIdf
+from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import ValueCounts
-from nodes.builtin.data.tabular.selection import list_names
+from nodes.builtin.data.pretrained import SCALING_KEYS, Pretrained
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.tabular.image_paths import first_step
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
+from nodes.builtin.data.tabular.selection import find_inputs, find_labels, has_names, list_names
 from nodes.errors import DataError
 
-MAX_OUTSIDE = 0.25
-"""The share of a column's rows that may be unreadable or far outside the model's range.
+Chain = tuple[Input, list[Operation]]
+"""An input column, and the operations that derive from it."""
 
-Above this share, the column's steps are fitted anew instead of being inherited.
-"""
+
+def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -> DataConfig:
+    """Check that new data has the columns of a model, and return ``config`` adapted to that data.
+
+    The data need not have the columns that were dropped, and label columns keep the model's order.
+    A model with named inputs, such as an imported one, gets the columns of those names.
+
+    Raises:
+        DataError: A column that the model reads is absent, and the user has not dropped it.
+    """
+    if (known := base.schema.tabular) is None:
+        if base.inputs and config.columns is None and has_names(source):
+            columns = tuple(find_inputs(source.name, source.names, base.inputs))
+            return config.model_copy(update={"columns": columns})
+        return config
+    present = {*source.names, *(n[:i] for n in source.names for i, c in enumerate(n) if c == ".")}
+    absent = [name for name in known.columns if name not in present and name not in config.drop]
+    if absent and not base.changed(config, "columns"):
+        raise DataError(
+            f"{source.name}: lacks columns that model.weights reads: {list_names(absent)}: add them, "
+            f"or train without them: {drop_columns_option([*config.drop, *absent[:10]])}"
+        )
+    optional = {*known.names, *(base.keys["drop"] if base.keys else config.drop)} - present
+    drop = tuple(name for name in config.drop if isinstance(name, int) or name not in optional)
+    reordered = known.named and set(find_labels(source, config.label)) == set(known.labels)
+    label = known.labels if reordered and len(known.labels) > 1 else config.label
+    return config.model_copy(update={"drop": drop, "label": label})
 
 
 def inherit_pipeline(
-    base: FittedPipeline, fresh: FittedPipeline, sample: pa.Table
+    base: Pretrained | None,
+    config: DataConfig,
+    sample: pa.Table,
+    fit: Callable[[], FittedPipeline],
 ) -> tuple[FittedPipeline, list[str]]:
-    """Combine a trained model's pipeline with one fitted to new rows, column by column.
+    """Return the pipeline for new rows, which keeps what a trained model's weights depend on.
 
-    A column that the model knows keeps its steps and statistics, and its vocabulary gains the new
-    categories and tokens. Other columns get the new steps. Passing the result as ``base``
-    reproduces it, which resuming relies on.
+    A column that the model reads keeps its type, its steps, their statistics and its position, whatever
+    its new values are. Its vocabulary gains the new categories and tokens. A column that the model left
+    out stays out. Only new columns, and those whose steps the user has changed, are fitted anew.
 
     Args:
-        base: The model's pipeline.
-        fresh: A pipeline fitted to ``sample``.
+        base: The model to fine-tune, or None to fit every column.
+        config: The new `data` section.
         sample: The new training rows.
+        fit: Fits a pipeline to all columns of ``sample``.
 
     Returns:
         The pipeline, and lines that tell the user what happened to which column.
 
     Raises:
-        DataError: Only one of the two pipelines is for a sparse model, and their columns cannot be
-            combined.
+        DataError: ``fit`` failed, or only one of the two pipelines is for a sparse model.
     """
-    old, new = _by_column(base), _by_column(fresh)
-    known = [name for name in sample.column_names if name in old]
-    kept = [name for name in known if _fits(*old[name], sample[name])]
-    chains = dict(new)
-    for name in kept:
-        source, operations = old[name]
-        others = {(type(step), step.output): step for step in new[name][1]} if name in new else {}
-        chains[name] = source, [_extend(s, others.get((type(s), s.output))) for s in operations]
-    names = [name for name in sample.column_names if name in chains]
-    if base.sparse:  # a model may read its fields by position
-        names = list(dict.fromkeys([*(name for name in old if name in chains), *names]))
+    columns = sample.column_names
+    if base is None or not (old := _chains(base, config, columns)):
+        fresh = fit()
+        return fresh, list(fresh.notes)
+    known, sparse = base.schema.tabular, base.schema.ids is not None
+    reselected = base.changed(config, "columns", "drop", *SCALING_KEYS)
+    seen = {*old, *(known.names if known and not reselected else ())}
+    new: dict[str, Chain] = {}
+    own: set[str] = set()
+    edited = base.changed(config, "pipeline", *SCALING_KEYS)
+    if edited or sparse != config.sparse or not seen.issuperset(columns):
+        fresh = fit()
+        new, sparse = _by_column(fresh), fresh.sparse
+        before = base.keys["pipeline"] if base.keys and edited else []
+        after = config.model_dump(mode="json")["pipeline"] if edited else []
+        rescaled = base.changed(config, *SCALING_KEYS)
+        for name in columns:
+            derived = [name, *(s.output for c in (old, new) if name in c for s in c[name][1])]
+            if rescaled or name not in seen or _steps(before, derived) != _steps(after, derived):
+                own.add(name)
+    inherited = set(columns) - own
+    kept = [name for name in old if name in inherited]
+    chains = {name: _extend(old[name], sample[name], config, sparse=sparse) for name in kept}
+    chains |= {name: chain for name, chain in new.items() if name in own}
+    names = [name for name in dict.fromkeys([*old, *columns]) if name in chains]
     steps = tuple(step for name in names for step in chains[name][1])
     try:
         pipeline = FittedPipeline(
             inputs=tuple(chains[name][0] for name in names),
             stages=(FittedStep.model_validate({"name": "fine-tuning", "operations": steps}),),
-            sparse=fresh.sparse,
+            sparse=sparse,
         )
     except ValidationError as error:
         problem = error.errors()[0]["msg"].removeprefix("Value error, ")
         raise DataError(f"model.weights: its preprocessing does not fit: {problem}") from None
     groups = {
         "columns preprocessed as in model.weights": kept,
-        "columns preprocessed anew, since their values do not fit model.weights": [
-            name for name in known if name not in kept
+        "columns preprocessed anew, since their steps differ from those of model.weights": [
+            name for name in names if name in own and name in old
         ],
-        "new columns": [name for name in new if name not in old],
-        "columns of model.weights that are absent": [name for name in old if name not in known],
+        "new columns": [name for name in names if name not in old],
+        "columns left out": [
+            name for name in dict.fromkeys([*old, *columns]) if name not in chains
+        ],
     }
-    lines = [f"{text}: {list_names(group)}" for text, group in groups.items() if group]
-    # The notes on what the new fit left out do not hold for inherited columns.
-    return pipeline, [*lines, *(fresh.notes if all(name in new for name in kept) else ())]
+    return pipeline, [f"{text}: {list_names(group)}" for text, group in groups.items() if group]
 
 
-def _by_column(pipeline: FittedPipeline) -> dict[str, tuple[Input, list[Operation]]]:
+def _chains(base: Pretrained, config: DataConfig, columns: Sequence[str]) -> dict[str, Chain]:
+    """Return a model's preprocessing by column. A model of arrays reads ``columns`` by position."""
+    if base.schema.tabular is not None:
+        return _by_column(load_pipeline(base.schema.tabular))
+    transform = base.transform(config, (len(columns),))
+    if transform is None or transform == Transform():
+        return {}
+    means, factors = transform.mean, transform.factor
+    if means is None or factors is None:
+        scale = transform.scale / (PIXEL_SCALE if config.rescale_pixels else 1)
+        means, factors = np.zeros(len(columns)), np.full(len(columns), scale)
+    return {
+        name: (
+            Input(name=name, kind="number"),
+            [
+                Impute(column=name, output=name, value=mean, indicator=False),
+                Scale(type="standardize", column=name, output=name, center=mean, factor=factor),
+            ],
+        )
+        for name, mean, factor in zip(columns, means.tolist(), factors.tolist(), strict=True)
+    }
+
+
+def _steps(steps: Iterable[Mapping[str, Any]], names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the steps of `data.pipeline`, as JSON, that may apply to one of the columns ``names``."""
+    return [
+        {**step, "columns": None}
+        for step in steps
+        if any(n == p or fnmatchcase(n, p) for p in step.get("columns") or ["*"] for n in names)
+    ]
+
+
+def _by_column(pipeline: FittedPipeline) -> dict[str, Chain]:
     """Return each input column with the operations that derive from it."""
-    chains: dict[str, tuple[Input, list[Operation]]] = {s.name: (s, []) for s in pipeline.inputs}
+    chains: dict[str, Chain] = {s.name: (s, []) for s in pipeline.inputs}
     schema = dict(pipeline.schemas[0])
     for stage in pipeline.stages:
         for operation in stage.operations:
@@ -88,42 +178,52 @@ def _by_column(pipeline: FittedPipeline) -> dict[str, tuple[Input, list[Operatio
     return chains
 
 
-def _fits(source: Input, operations: list[Operation], column: pa.ChunkedArray) -> bool:
-    """Return True if a trained model's preprocessing ``operations`` still suit a new ``column``.
-
-    They do not if they would clip or reject many of its values, as after a change of unit.
-    """
-    if source.kind == "image":  # any image can be decoded and resized as before
-        return True
-    report = ValueCounts(strict=False)
-    try:
+def _extend(chain: Chain, column: pa.ChunkedArray, config: DataConfig, *, sparse: bool) -> Chain:
+    """Add the new categories, tokens and indices of a column to the vocabularies of its operations."""
+    source, operations = chain
+    if not any(isinstance(operation, OneHot | TfIdf | SelectSparse) for operation in operations):
+        return chain
+    report, extended = ValueCounts(strict=False), []
+    with contextlib.suppress(DataError), np.errstate(all="ignore"):  # encoding reports the error
         values = {source.name: source.read(column, report)}
-        for operation in operations:
-            apply_operation(operation, values, report)
-    except DataError:
-        return False
-    # A date's time since the start of training is always out of range later on.
-    outside = report.counts.get("outside", {}) if source.kind != "date" else {}
-    counts = [*outside.values(), *report.counts.get("invalid", {}).values()]
-    return max(counts, default=0) <= MAX_OUTSIDE * len(column)
+        for old in operations:
+            extended += _additions(old, values[old.column], operations, config, sparse=sparse)
+            apply_operation(old, values, report)
+        return source, extended
+    return chain
 
 
-def _extend(old: Operation, new: Operation | None) -> Operation:
-    """Merge two fitted encodings of a column, so that ``old`` also knows the categories of ``new``.
-
-    The encodings may also be vocabularies of tokens.
-    """
+def _additions(
+    old: Operation, value: Any, chain: Sequence[Operation], config: DataConfig, *, sparse: bool
+) -> list[Operation]:
+    """Return the operations that replace ``old``, and that also encode what is new in ``value``."""
+    if not isinstance(old, OneHot | TfIdf | SelectSparse):
+        return [old]
+    step = first_step(old.column, [one for one in config.pipeline if one.type == old.type])
+    size = MAX_CATEGORIES if isinstance(old, OneHot) else MAX_TOKENS
+    default = Step(old.type, min_count=2, max_features=size)
     keys: dict[str, object] = {}
-    if isinstance(old, OneHot) and isinstance(new, OneHot):
-        keys["categories"] = tuple(dict.fromkeys((*old.categories, *new.categories)))
-        keys |= {"other": old.other or new.other, "missing": old.missing or new.missing}
-    elif isinstance(old, TfIdf) and isinstance(new, TfIdf):
-        rows = dict(zip(old.vocabulary, old.frequencies, strict=True))
-        for token, count in zip(new.vocabulary, new.frequencies, strict=True):
-            rows.setdefault(token, max(count * old.documents // new.documents, 1))
-        keys = {"vocabulary": tuple(rows), "frequencies": tuple(rows.values())}
-    elif isinstance(old, SelectSparse) and isinstance(new, SelectSparse):
-        factors = dict(zip((*new.indices, *old.indices), new.factors + old.factors, strict=True))
+    if isinstance(old, SelectSparse):
+        more = old.fit(step or Step(old.type), value, old.column, old.output)
+        factors = dict(zip((*more.indices, *old.indices), more.factors + old.factors, strict=True))
         indices = tuple(sorted(factors.keys() - old.unpacked))
         keys = {"indices": indices, "factors": tuple(factors[index] for index in indices)}
-    return type(old).model_validate(old.model_dump() | keys)
+    elif isinstance(old, TfIdf):
+        # A row is scaled to unit length, so a larger vocabulary would shrink the old tokens' values.
+        # New tokens therefore get an operation of their own, before the one that may consume them.
+        parts = [one for one in chain if isinstance(one, TfIdf) and one.column == old.column]
+        if old is parts[-1]:
+            new = old.fit(step or default, value, old.column, f"{old.output}:{len(parts) + 1}")
+            known = {token for part in parts for token in part.vocabulary}
+            rows = {
+                t: n for t, n in zip(new.vocabulary, new.frequencies, strict=True) if t not in known
+            }
+            keys = {"vocabulary": tuple(rows), "frequencies": tuple(rows.values())}
+            return [TfIdf.model_validate(new.model_dump() | keys), old] if rows else [old]
+    # The warm start copies the weights of `other` to a new category, but cannot do so for a row. The
+    # default steps also pass a number on as it is, so its new values need no features.
+    elif not (sparse and old.other) and (step or not isinstance(value, np.ndarray)):
+        added = old.fit(step or default, value, old.column, old.output)
+        categories = tuple(dict.fromkeys((*old.categories, *added.categories)))
+        keys = {"categories": categories, "missing": old.missing or added.missing}
+    return [type(old).model_validate(old.model_dump() | keys)]

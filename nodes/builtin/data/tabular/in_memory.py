@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from nodes.builtin.data.pretrained import DEFAULT_LABEL
 from nodes.builtin.data.readers.in_memory import (
     SPARSE_COLUMN,
     is_frame,
@@ -29,7 +30,6 @@ from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
 from paramserver.base import pluralize
 
-DEFAULT_LABEL = "label"
 SPARSE_CHUNK_ROWS = 1 << 16
 """The rows per chunk of a converted sparse matrix.
 

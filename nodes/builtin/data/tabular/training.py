@@ -33,14 +33,14 @@ from nodes.builtin.data.pipeline.inputs import is_string, plain_array
 from nodes.builtin.data.pipeline.values import Ints
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows, sample_size
-from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular import labels
-from nodes.builtin.data.tabular.fine_tuning import inherit_pipeline
-from nodes.builtin.data.tabular.image_paths import ImagePaths, first_step
+from nodes.builtin.data.tabular.fine_tuning import inherit_columns, inherit_pipeline
+from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.model_inputs import (
     load_pipeline,
     pipeline_encoder,
@@ -49,7 +49,12 @@ from nodes.builtin.data.tabular.model_inputs import (
 )
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
-from nodes.builtin.data.tabular.selection import choose_features, find_labels, find_split_column
+from nodes.builtin.data.tabular.selection import (
+    choose_features,
+    describe_column,
+    find_labels,
+    find_split_column,
+)
 from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
 from nodes.builtin.data.tabular.split_leaks import (
     find_split_leak,
@@ -77,11 +82,16 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
         with Progress(f"reading {name}") as progress:
-            options = ReadOptions(config, scratch=scratch, progress=progress.update)
+            known = base.schema.tabular if base else None
+            options = replace(
+                reading_as_trained(known, config), scratch=scratch, progress=progress.update
+            )
             source = open_split(config, config.path, options)
-            label_columns = find_labels(source, config.label)
-            inherited = base.tabular.columns if base and base.tabular else ()
-            features = choose_features(source, label_columns, config, inherited)
+            selected = inherit_columns(source, config, base) if base else config
+            label_columns = find_labels(source, selected.label)
+            features = choose_features(
+                source, label_columns, selected, known.columns if known else ()
+            )
             split_by = find_split_column(source, label_columns, config)
             columns = dict.fromkeys([*features, split_by, *label_columns])
             verbatim = verbatim_columns(config, features, base)
@@ -123,7 +133,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
 
 
 def verbatim_columns(
-    config: DataConfig, features: list[str], base: Schema | None = None
+    config: DataConfig, features: list[str], base: Pretrained | None = None
 ) -> list[str]:
     """Return the columns whose strings are not taken for plain numbers, even if they look so.
 
@@ -132,7 +142,7 @@ def verbatim_columns(
     """
     if config.sql is not None:
         return features
-    inherited = load_pipeline(base.tabular).inputs if base and base.tabular else ()
+    inherited = load_pipeline(base.schema.tabular).inputs if base and base.schema.tabular else ()
     texts = [
         one.name for one in inherited if one.kind not in ("number", "date") and not one.numeric
     ]
@@ -200,7 +210,7 @@ class _TrainingRows:
         split_by: The result of `find_split_column`.
         verbatim: The result of `verbatim_columns`.
         config: A recipe's `data` section.
-        base: The schema of a model to fine-tune, or None.
+        base: The model to fine-tune, or None.
     """
 
     def __init__(
@@ -212,7 +222,7 @@ class _TrainingRows:
         split_by: str | None,
         verbatim: list[str],
         config: DataConfig,
-        base: Schema | None,
+        base: Pretrained | None,
     ) -> None:
         self.name, self.data, self.config, self.base = name, data, config, base
         self.features = features
@@ -262,25 +272,22 @@ class _TrainingRows:
         # turn a column of numbers into categories.
         skip = config.on_error == "skip"
         formats = {n: f for n, f in self.formats.items() if not skip or f.input.kind != "category"}
+        scaling = False if config.rescale_pixels else config.standardize
+        fit = partial(
+            fit_pipeline,
+            config.pipeline,
+            sample,
+            rows=rows,
+            scaling=scaling,
+            formats=formats,
+            sparse=sparse,
+        )
         try:
-            scaling = False if config.rescale_pixels else config.standardize
-            pipeline = fit_pipeline(
-                config.pipeline,
-                sample,
-                rows=rows,
-                scaling=scaling,
-                formats=formats,
-                sparse=sparse,
-            )
+            pipeline, notes = inherit_pipeline(base, config, sample, fit)
         except DataError as error:
             raise DataError(f"{self.data.name}: {error}") from None
-        if config.example_shape and not config.pipeline and base is None:
+        if config.example_shape and not config.pipeline:
             _require_numbers(self.data.name, pipeline)
-        notes = list(pipeline.notes)
-        if base is not None and base.tabular is not None:
-            steps = {name: first_step(name, config.pipeline) for name in sample.column_names}
-            sample = sample.drop_columns([n for n, s in steps.items() if s and s.type == "drop"])
-            pipeline, notes = inherit_pipeline(load_pipeline(base.tabular), pipeline, sample)
         for note in notes:
             echo(f"{self.data.name}: {note}")
         return pipeline.model_copy(
@@ -307,7 +314,6 @@ class _TrainingRows:
             from_query=config.sql is not None,
             changed=tuple(name for name in columns if name in changed),
             date_formats=tuple(source.date_formats.items()),
-            inherited=self.base is not None,
             images=pipeline.image_spans,
         )
         names = target.encoder.names if target.encoder is not None else ()
@@ -321,6 +327,8 @@ class _TrainingRows:
             tabular=tabular,
             text_labels=self._stores_text(source),
             ids=pipeline.ids,
+            target=self.base.target(config, target.outputs, target.names) if self.base else None,
+            inherited=self.base is not None,
         )
 
     def write(self, writer: BlockWriter, pipeline: FittedPipeline, paths: ImagePaths) -> None:
@@ -417,11 +425,11 @@ def _require_numbers(location: str, pipeline: FittedPipeline) -> None:
 
 
 def _find_classes(
-    data: ParsedRows, label: str, config: DataConfig, base: Schema | None
+    data: ParsedRows, label: str, config: DataConfig, base: Pretrained | None
 ) -> LabelEncoder:
     """Return the `LabelEncoder` for the classes in the data's label column.
 
-    When fine-tuning a model that predicts the same column, the classes of its schema ``base`` come
+    When fine-tuning a model that predicts the same column, the classes of that model, ``base``, come
     first.
     """
     if config.class_names is not None:
@@ -429,15 +437,7 @@ def _find_classes(
     found = list(labels.count_labels(data, label, (batch[label] for batch in data.batches())))
     if labels.only_numbers(found):
         found = [text for text in found if not is_missing_token(text)]
-    if (
-        base is not None
-        and base.tabular
-        and base.tabular.labels == (label,)
-        and config.classes is None
-    ):
-        known = LabelEncoder(base.labels)
-        new = sorted(text for text in found if known.find(label_key(text)) is None)
-        if len(new) < len(found):
-            labels.find_classes(data, label, [*base.labels, *new], None)  # validates them
-            return LabelEncoder([*base.labels, *new])
+    location = f"{data.name}: {describe_column(data, label)}"
+    if base and (known := base.classes(config, map(label_key, found), location, [label])):
+        return known
     return labels.find_classes(data, label, found, config.classes)

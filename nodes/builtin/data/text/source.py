@@ -20,6 +20,7 @@ from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation,
 from nodes.builtin.data.pipeline import scaling
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.preparation.writer import BlockWriter
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
@@ -45,7 +46,7 @@ class TextSource(Source):
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
         """Encode and split the text for training, and write the result to the data cache."""
-        return load_text(config)
+        return load_text(config, preparation.base)
 
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
@@ -63,11 +64,12 @@ class TextSource(Source):
         yield ModelInputs(len(x), scaled_chunks(x, y, schema))
 
 
-def load_text(config: DataConfig) -> Dataset:
+def load_text(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     """Load `data.path`: a text file, or a directory whose ``.txt`` files are concatenated by name.
 
     Without a path, Tiny Shakespeare is used. Line endings are normalized to newlines, and the
-    vocabulary is the sorted set of characters in the text.
+    vocabulary is the sorted set of characters in the text, and of those that the language model
+    ``base`` knows.
 
     Raises:
         DataError: The text is unreadable or too short, or a separate test or validation file has a
@@ -75,7 +77,8 @@ def load_text(config: DataConfig) -> Dataset:
     """
     encoding = config.encoding or "utf-8"
     path = config.path if config.path is not None else find_shakespeare(config.root)
-    vocabulary, text = read_text(path, encoding)
+    known = "".join(base.schema.class_names) if base and base.schema.positions > 1 else ""
+    vocabulary, text = read_text(path, encoding, include=known)
     context = config.context_length or DEFAULT_CONTEXT_LENGTH
     ends = (
         int(len(text) * (1 - config.validation - config.test)),
@@ -94,7 +97,12 @@ def load_text(config: DataConfig) -> Dataset:
         if required or len(part):
             _check_length(part, context, location)
     schema = Schema(
-        "classification", (context,), len(vocabulary), tuple(vocabulary), positions=context
+        "classification",
+        (context,),
+        len(vocabulary),
+        tuple(vocabulary),
+        positions=context,
+        inherited=bool(known),
     )
     with BlockWriter(path.stem, config, schema) as writer:
         writer.add_training_text(train, config.windows_per_epoch or (len(train) - 1) // context)
@@ -120,13 +128,16 @@ def _check_length(text: Codes, context: int, location: str) -> None:
         )
 
 
-def read_text(path: Path, encoding: str, vocabulary: str | None = None) -> tuple[str, Codes]:
+def read_text(
+    path: Path, encoding: str, vocabulary: str | None = None, include: str = ""
+) -> tuple[str, Codes]:
     """Read a text file or directory and encode it.
 
     Args:
         path: A file, or a directory of ``.txt`` files.
         encoding: The text encoding.
         vocabulary: The allowed characters; by default those that occur in the text.
+        include: Further characters for that default.
 
     Returns:
         The sorted vocabulary, and the text as indices into it, mapped from a temporary file.
@@ -136,6 +147,7 @@ def read_text(path: Path, encoding: str, vocabulary: str | None = None) -> tuple
     """
     if vocabulary is None:
         seen = np.zeros(UNICODE_SIZE, bool)
+        seen[list(map(ord, include))] = True
         for _, _, points in _code_points(path, encoding):
             seen[points] = True
         vocabulary = "".join(map(chr, np.flatnonzero(seen)))

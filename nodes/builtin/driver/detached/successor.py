@@ -82,6 +82,8 @@ class SuccessorSession(TrainingSession):
         task = RecipeTask(recipe, dataset)
         if weights is not None and weights.size != task.model.size:
             raise UserError(f"{weights.size:,} initial weights for a model of {task.model.size:,}")
+        if weights is not None:
+            task.start_from(weights)
         log = log or RunLog(open_log(directory))
         plan = replace(task.plan(run), weights=weights, cluster_options=(), log=log)
         if rows is not None:

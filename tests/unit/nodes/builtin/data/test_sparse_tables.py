@@ -13,6 +13,7 @@ from scipy import sparse
 from nodes.builtin.data import DataConfig, IdBatch, Schema, load_dataset
 from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.pipeline.config import Step
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.tabular import training
 from nodes.builtin.inference.inputs import open_inputs
 from nodes.errors import DataError
@@ -97,9 +98,9 @@ def test_fine_tuning_keeps_the_ids(tmp_path: Path) -> None:
         tmp_path / "a.csv", "city,shop,y\nx,a,0\nz,b,1\n", sparse=True, test=0.0
     ).schema
     text = "shop,city,fee,y\na,z,0.5,0\nb,new,2.5,1\n"
-    data = load_text(tmp_path / "b.csv", text, base, sparse=True, test=0.0)
+    data = load_text(tmp_path / "b.csv", text, Pretrained(base), sparse=True, test=0.0)
     rows = (("z", "a"), ("new", "b"))  # in the model's order of fields
     expected = [[(expected_id("city", c), 1), (expected_id("shop", s), 1)] for c, s in rows]
     assert entries(data.batch(np.arange(2), *data.buffers(2))) == expected
     with pytest.raises(DataError, match=r"model\.weights: .* only a sparse model reads"):
-        load_text(tmp_path / "b.csv", text, base, test=0.0)
+        load_text(tmp_path / "b.csv", text, Pretrained(base), test=0.0)

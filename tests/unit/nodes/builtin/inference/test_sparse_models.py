@@ -9,6 +9,7 @@ import pytest
 
 import paramserver
 from nodes.builtin.data import load_dataset
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model
@@ -90,7 +91,14 @@ def test_fine_tuning_names_new_classes_that_the_rows_have_no_weights_for(tmp_pat
 def test_fine_tuning_reports_fields_that_moved(tmp_path: Path, header: str, moved: bool) -> None:
     base = save(tmp_path, "shop,city,y\na,x,p\nb,z,q\n", deepfm(2))
     text = f"{header},y\nx,a,p\nz,b,q\n"
-    schema = load_text(tmp_path / "new.csv", text, base.schema, sparse=True, test=0.0).schema
+    schema = load_text(
+        tmp_path / "new.csv",
+        text,
+        Pretrained(base.schema),
+        sparse=True,
+        test=0.0,
+        drop=["shop"] * moved,
+    ).schema
     line = warm_start(base.model, base.path, base.weights.copy(), schema)
     assert ("the columns 'city', 'site' take the places of others" in line) == moved
     with pytest.raises(ModelError, match=r"is a directory"):

@@ -20,6 +20,7 @@ import paramserver
 from nodes.builtin.data import load_dataset
 from nodes.builtin.interop.keras.container import KerasFile, read
 from nodes.builtin.interop.keras.importer import from_keras
+from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import DataError, ModelError
 from paramserver.errors import ConfigurationError, UserError
@@ -266,15 +267,17 @@ def test_training_data_reaches_the_model_unchanged(tmp_path: Path) -> None:
 
     def load(source: Path, **flags: object) -> Any:
         flags = {key.replace("_", "."): value for key, value in flags.items()}
-        return load_dataset(load_recipe(source, flags={"data.test": 0.0, **flags}).config.data)
+        config = load_recipe(source, flags={"data.test": 0.0, **flags}).config
+        return load_dataset(config.data, read_pretrained(config.model.weights))
 
     recipe = tmp_path / "out/recipe.toml"
     datasets = [load(recipe, data_path=str(tmp_path / name)) for name in ("last.npz", "rows.csv")]
-    for dataset in [*datasets, load(tmp_path / "last.npz", model_weights=str(trained.path))]:
+    datasets.append(load(tmp_path / "last.npz", model_weights=str(trained.path)))
+    for dataset in datasets:
         features, labels = dataset.buffers(6)
         dataset.batch(np.arange(6), features, labels)
         assert sorted(features.tolist()) == sorted(x.reshape(6, -1).tolist())
-    assert [dataset.class_names for dataset in datasets] == [names, names]
+    assert [dataset.class_names for dataset in datasets] == [names] * 3
     with pytest.raises(DataError, match=re.escape("[3, 4, 5], but the model expects [4, 5, 3]")):
         load(recipe, data_path=str(tmp_path / "first.npz"))
     with pytest.raises(DataError, match=re.escape("[3, 4, 5], but the model expects [4, 5, 3]")):

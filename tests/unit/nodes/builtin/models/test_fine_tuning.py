@@ -1,5 +1,7 @@
 """Fine-tuning on a table matches columns, categories, vocabularies and classes by name."""
 
+import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -7,12 +9,15 @@ import numpy as np
 import pytest
 
 import nodes
-from nodes.builtin.data import Dataset
+from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models import Model, ModelConfig
-from nodes.builtin.models.file import read_tabular_schema, write_model
+from nodes.builtin.models.file import read_pretrained, write_model
 from nodes.builtin.models.warm_start import warm_start
-from nodes.errors import ModelError
+from nodes.builtin.recipe.loading import load_recipe
+from nodes.errors import DataError, ModelError
+from paramserver.errors import ConfigurationError
 from tests.harness.tables import build_model, csv_text, feature_names, load_text
 
 NETWORK = {"layers": [{"units": 5, "activation": "tanh"}, {}]}
@@ -37,11 +42,16 @@ def base(tmp_path: Path) -> TrainedModel:
 
 
 def start(
-    base: TrainedModel, table: dict[str, Any], network: Any = NETWORK
+    base: TrainedModel, table: dict[str, Any], network: Any = NETWORK, **keys: Any
 ) -> tuple[TrainedModel, Dataset, str]:
     """Return the model with which fine-tuning would begin, its data, and the log line."""
     path = base.path.with_name("later.csv")
-    data = load_text(path, csv_text(table), read_tabular_schema(base.path), label="state")
+    path.write_text(csv_text(table))
+    document = {
+        "data": {"path": str(path), **keys},
+        "model": {**network, "weights": str(base.path)},
+    }
+    data = load_dataset(load_recipe(document, environ={}).config.data, read_pretrained(base.path))
     model = Model.for_dataset(ModelConfig.model_validate(network), data)
     weights = model.initial_weights(9)
     line = warm_start(model, base.path, weights, data.schema)
@@ -65,49 +75,105 @@ def test_new_columns_categories_words_and_classes(
     tuned, data, line = start(base, later)
     assert "new columns: 'age'" in capsys.readouterr().err
     assert (tuned.class_names, line.endswith("new classes: 'a'")) == (("b", "c", "d", "a"), True)
-    assert {"age", "site=east", "site=north", "note=xxx", "note=hhh"} < {
+    assert {"age", "site=east", "site=north", "note:2=xxx", "note=hhh"} < {
         *feature_names(data.schema)
     }
-    rows = {**pumps(2, ["north", "east"], ["b"]), "age": later["age"], "note": ["aaa bbb"] * 120}
+    rows = {**pumps(2, ["north", "east"], ["b"]), "age": later["age"], "note": ["aaa xxx"] * 120}
     np.testing.assert_allclose(
         tuned.compute_outputs(rows)[:, :3], base.compute_outputs(rows), atol=1e-6
     )
     # Resuming prepares the data from the checkpoint's schema.
     path = base.path.with_name("later.csv")
-    resumed = load_text(path, csv_text(later), tuned.schema, label="state")
+    resumed = load_text(path, csv_text(later), Pretrained(tuned.schema), label="state")
     assert resumed.fingerprint() == data.fingerprint()
 
 
-def test_absent_columns_and_other_units_are_reported(
-    base: TrainedModel, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_absent_columns_are_refused_unless_dropped(base: TrainedModel) -> None:
     later = pumps(1, ["west"], ["b", "c"])
-    later["load"] *= 1000
     del later["heat"]
-    _, data, _ = start(base, later)
-    notes = capsys.readouterr().err
-    assert "do not fit model.weights: 'load'" in notes
-    assert "that are absent: 'heat'" in notes
-    assert data.train.features()[
-        :, feature_names(data.schema).index("load")
-    ].std() == pytest.approx(1, 1e-3)
+    with pytest.raises(DataError, match=r"lacks columns .* 'heat'.* data.drop=heat"):
+        start(base, later)
+    tuned, data, _ = start(base, later, drop=["heat"])
+    path, own = base.path.with_name("later.csv"), Pretrained(tuned.schema)
+    assert load_text(path, csv_text(later), own, drop=["heat"]).fingerprint() == data.fingerprint()
 
 
-def test_other_classes_get_a_new_output_layer(base: TrainedModel) -> None:
-    tuned, _, line = start(base, pumps(1, ["west", "south"], ["x", "y", "z"]))
+def test_only_columns_whose_steps_changed_are_fitted_anew(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    steps = [{"type": "standardize", "columns": ["heat"]}]
+    base = build_model(tmp_path, csv_text(pumps(0, ["west", "east"], ["b", "c"])), pipeline=steps)
+    later = pumps(1, ["west"], ["b", "c"])
+    later["heat"] *= 1000
+    later["load"] *= 1000
+    start(base, later)
+    assert "far outside the training range" in capsys.readouterr().err
+    _, data, _ = start(base, later, pipeline=[{"type": "standardize", "columns": ["heat", "load"]}])
+    assert "differ from those of model.weights: 'load'\n" in capsys.readouterr().err
+    spread = dict(zip(feature_names(data.schema), data.train.features().std(axis=0), strict=True))
+    assert (spread["load"], spread["heat"] > 100) == (pytest.approx(1, 1e-3), True)
+
+
+def test_columns_that_were_left_out_stay_out_until_the_user_selects_anew(tmp_path: Path) -> None:
+    first = {"batch": [7] * 120, **pumps(0, ["west", "east"], ["b", "c"])}
+    base = build_model(tmp_path, csv_text(first), drop=[1], split_by_time="load")
+    later = dict(reversed({**first, "batch": np.arange(120) % 9}.items()))
+    for table in (later, {name: later[name] for name in later if name != "heat"}):
+        assert feature_names(start(base, table)[1].schema) == feature_names(base.schema)
+    assert {"heat", "batch"} < {*feature_names(start(base, later, drop=[])[1].schema)}
+    flags = {"model.weights": str(base.path)}
+    recipe = load_recipe(tmp_path / "later.csv", flags=flags, environ={}).config
+    assert (recipe.data.label, recipe.data.split_by_time) == ("state", "load")
+
+
+def test_the_query_of_a_model_must_be_repeated(tmp_path: Path) -> None:
+    table, sql = pumps(0, ["west"], ["b", "c"]), "SELECT 2 * heat AS heat, state FROM data"
+    base = build_model(tmp_path, csv_text(table), sql=sql)
+    with pytest.raises(ConfigurationError, match=re.escape(f"--set 'data.sql={sql}'")):
+        start(base, table)
+    assert feature_names(start(base, table, sql=sql)[1].schema) == ["heat"]
+
+
+def test_a_model_of_arrays_reads_columns_by_position(tmp_path: Path) -> None:
+    table = pumps(0, ["west"], ["b", "c"])
+    x = np.stack([table["heat"], table["load"]], axis=1)
+    np.savez(tmp_path / "old.npz", x=x, y=table["state"])
+    data, file = load_dataset(DataConfig(path=tmp_path / "old.npz")), tmp_path / "old.safetensors"
+    model = Model.for_dataset(ModelConfig.model_validate(NETWORK), data)
+    write_model(file, model.initial_weights(0), model, data.schema, "{}")
+    base = nodes.load(file)
+    tuned, _, _ = start(base, {"a": x[:, 0] + 9, "b": x[:, 1] * 3, "state": ["c"] * 120})
+    np.testing.assert_allclose(tuned.predict(x), base.predict(x), atol=1e-6)
+
+
+def test_named_inputs_get_the_columns_of_their_names(tmp_path: Path) -> None:
+    layers = [{"type": "concatenate", "inputs": ["user", "item"]}, {}]
+    network, file = {"inputs": {"user": [1], "item": [1]}, "layers": layers}, tmp_path / "old"
+    model = Model(ModelConfig.model_validate(network), (2,), 2)
+    recipe = json.dumps({"data": {"example_shape": [2], **DataConfig.UNSCALED}})
+    write_model(file, model.initial_weights(0), model, Schema("classification", (2,), 2), recipe)
+    base, table = nodes.load(file), {"item": range(20), "user": range(20, 40), "y": [0, 1] * 10}
+    tuned, _, _ = start(base, table, network)
+    rows = {"item": [1.0], "user": [2.0]}
+    np.testing.assert_allclose(tuned.predict(rows), base.predict(rows), atol=1e-6)
+
+
+def test_other_classes_get_a_new_output_layer_if_the_user_asks(base: TrainedModel) -> None:
+    later = pumps(1, ["west", "south"], ["x", "y", "z"])
+    assert start(base, later)[0].class_names == tuple("bcdxyz")
+    tuned, _, line = start(base, later, classes=3)
     assert tuned.class_names == ("x", "y", "z")
     assert "randomly initialized: layer 1;" in line
 
 
 def test_layers_that_read_features_by_position_are_refused(base: TrainedModel) -> None:
-    later = dict(reversed(pumps(1, ["west", "south"], ["b", "c"]).items()))
     with pytest.raises(ModelError, match="layer 0 reads them by position"):
-        start(base, later, {"layers": [{"type": "layer_norm"}, {}]})
+        start(base, pumps(1, ["east"], ["b", "c"]), {"layers": [{"type": "layer_norm"}, {}]})
 
 
 def test_drop_step_removes_an_inherited_column(base: TrainedModel) -> None:
-    content, steps = csv_text(pumps(1, ["west"], ["b"])), [{"type": "drop", "columns": ["heat"]}]
-    data = load_text(base.path.with_name("later.csv"), content, base.schema, pipeline=steps)
+    steps = [{"type": "drop", "columns": ["heat"]}]
+    _, data, _ = start(base, pumps(1, ["west"], ["b"]), pipeline=steps)
     assert {"heat", "load"} & {*feature_names(data.schema)} == {"load"}
 
 

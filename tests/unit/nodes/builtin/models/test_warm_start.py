@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 
 from nodes.builtin.data import Schema, Transform
+from nodes.builtin.data.pipeline.scaling import TargetScale
 from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model
@@ -20,58 +20,17 @@ from paramserver.config.spec.rows import coalesce
 from tests.harness.sparse_models import deepfm
 
 
-@pytest.fixture
-def rows(rng: np.random.Generator) -> np.ndarray:
-    """Raw features of the new run. The third feature was constant in the old run."""
-    return rng.normal(size=(50, 4)) * [1, 20, 3, 0.1] + [0, 70, 1, 5]
-
-
-def warm_started(
-    directory: Path, rows: np.ndarray, config: dict[str, Any]
-) -> tuple[HostForward, Transform, HostForward, Transform, str]:
-    """Return the old and the warm-started model, each with its transform, and the log line."""
-    model = Model(ModelConfig.model_validate(config), (4,), 2)
-    before = rows * [1, 2, 0, 1] + [0, 5, 1, 0]
-    old, new = Transform.fit(before), Transform.fit(rows)
-    weights, first = model.initial_weights(1), model.initial_weights(2)
-    schema = Schema("classification", (4,), 2, transform=old)
-    write_model(directory / "old.safetensors", weights, model, schema, "{}")
-    message = warm_start(
-        model, directory / "old.safetensors", first, replace(schema, transform=new)
+@pytest.mark.parametrize("same", [True, False])
+def test_another_scale_is_reported(tmp_path: Path, rng: np.random.Generator, same: bool) -> None:
+    config = ModelConfig.model_validate({"layers": [{}], "loss": "mean_squared_error"})
+    model, rows, path = Model(config, (4,), 1), rng.normal(size=(50, 4)), tmp_path / "old"
+    schema = Schema(
+        "regression", (4,), 1, (), Transform.fit(rows), target=TargetScale((3.0,), (2.0,))
     )
-    return HostForward(model, weights), old, HostForward(model, first), new, message
-
-
-def test_dense_layers_are_rescaled_to_new_standardization(tmp_path: Path, rows: np.ndarray) -> None:
-    graph = {
-        "inputs": {"a": [1], "b": [3]},
-        "layers": [
-            {"units": 3, "inputs": ["a"]},
-            {"units": 3, "inputs": ["b"]},
-            {"type": "add", "inputs": ["0", "1"]},
-            {},
-        ],
-    }
-    for config in ({"layers": [{"units": 5, "frozen": True}, {}]}, graph):
-        before, old, after, new, message = warm_started(tmp_path, rows, config)
-        x = old.apply(rows)
-        x[:, 2] = new.apply(rows)[:, 2]  # a constant feature is not rescaled
-        np.testing.assert_allclose(after(new.apply(rows)), before(x), atol=1e-5)
-        assert "scaled differently" not in message
-
-
-def test_layers_that_cannot_be_rescaled_are_reported(tmp_path: Path, rows: np.ndarray) -> None:
-    layers = [{"type": "layer_norm", "name": "even"}, {"units": 5}, {}]
-    *_, message = warm_started(tmp_path, rows, {"layers": layers})
-    assert "scaled differently than in that file for layer even:" in message
-
-
-def test_same_standardization_leaves_weights_unchanged(tmp_path: Path, rows: np.ndarray) -> None:
-    model = Model(ModelConfig.model_validate({"layers": [{}]}), (4,), 2)
-    schema = Schema("classification", (4,), 2, transform=Transform.fit(rows))
-    write_model(tmp_path / "old.safetensors", model.initial_weights(1), model, schema, "{}")
-    weights = model.initial_weights(2)
-    warm_start(model, tmp_path / "old.safetensors", weights, schema)
+    write_model(path, model.initial_weights(1), model, schema, "{}")
+    other, weights = replace(schema, transform=Transform(), target=None), model.initial_weights(2)
+    line = warm_start(model, path, weights, schema if same else other)
+    assert ("the features and the targets are scaled differently" in line) != same
     np.testing.assert_array_equal(weights, model.initial_weights(1))
 
 

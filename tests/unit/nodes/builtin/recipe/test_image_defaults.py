@@ -1,5 +1,6 @@
 """The default recipe for images."""
 
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.models.forward import HostForward
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.worker.compute import ModelCompute
@@ -17,7 +19,7 @@ from tests.harness.images import SHAPES, write_shapes
 
 def default_task(path: Path, *sets: str) -> RecipeTask:
     recipe = load_recipe(path, sets=sets, environ={}).config
-    return RecipeTask(recipe, load_dataset(recipe.data))
+    return RecipeTask(recipe, load_dataset(recipe.data, read_pretrained(recipe.model.weights)))
 
 
 def accuracy_after_training(task: RecipeTask, epochs: int) -> float:
@@ -51,9 +53,10 @@ def test_the_network_fits_any_size(tmp_path: Path, size: str) -> None:
     assert task.model.size < 400_000
 
 
-def test_fine_tuning_keeps_the_size_and_the_normalization(tmp_path: Path) -> None:
+def test_fine_tuning_keeps_the_size_the_normalization_and_the_classes(tmp_path: Path) -> None:
     write_shapes(tmp_path / "first", 3)
     write_shapes(tmp_path / "later", 3, paper=100, side=24)
+    shutil.rmtree(tmp_path / "later" / min(SHAPES))
     first, file = default_task(tmp_path / "first"), tmp_path / "model.safetensors"
     first.save(file, first.model.initial_weights(0), {})
     later = default_task(tmp_path / "later", f"model.weights={file}")

@@ -13,6 +13,7 @@ from nodes.builtin.data import DataConfig, Dataset, Schema, Transform, load_data
 from nodes.builtin.data.images.decoding import decode_image
 from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.pipeline.config import Step
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.inference.inputs import open_inputs
 from nodes.errors import DataError
 from paramserver.errors import NotReady
@@ -148,9 +149,8 @@ def test_pipeline_steps_run_in_order(pillow: Any, photos: Path) -> None:
 
     def result(*steps: Step) -> np.ndarray:
         data = load(photos, pipeline=[*steps, Step("normalize", mean=0, std=1 / 255)])
-        assert data.schema.image is not None
-        again = load(photos, pipeline=data.schema.image.steps)
-        assert again.fingerprint() == data.fingerprint()
+        again = load_dataset(DataConfig(path=photos, test=0.0), Pretrained(data.schema))
+        assert again.schema == data.schema
         return minibatch(data)[0].reshape(data.shape).round()
 
     crop = Step("crop", size=[2, 3], corner=[1, 0])
