@@ -8,6 +8,7 @@ import pytest
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
+from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.arrays import get, normal, put
@@ -55,6 +56,18 @@ def test_replay_survives_later_larger_matmuls(engine: Engine) -> None:
     vectors.fill(engine, out, 0.0)
     replay()
     np.testing.assert_array_equal(get(engine, out), before)
+
+
+def test_launch_is_padded_to_whole_work_groups(opencl: OpenCLEngine) -> None:
+    size = 877  # a prime
+    whole = put(opencl, np.zeros(2 * size, np.float32))
+    with opencl.recording() as replay:
+        vectors.fill(opencl, whole.view(0, (size,)), 1.0)
+    (launch,) = replay.launches
+    if opencl.info.type != "cpu":
+        assert (launch.grid, launch.group) == ((896,), (128,))
+    replay()
+    assert get(opencl, whole).tolist() == [1] * size + [0] * size
 
 
 def test_unrecordable_operations_are_rejected(engine: Engine) -> None:

@@ -20,9 +20,9 @@ __kernel void pseudo_likelihood(
   const __global float *bias, ulong bias_off, const __global int *rng_state, ulong rng_state_off,
   __global float *out, ulong out_off, uint inputs, uint units, ulong items, int per_thread)
 {
-  const uint epoch = rng_state[rng_state_off + 2], position = rng_state[rng_state_off + 3];
   EACH_ITEM(row)
   {
+    const uint epoch = rng_state[rng_state_off + 2], position = rng_state[rng_state_off + 3];
     const uint bit = (position + (uint)row + epoch) % inputs;
     const float flip = 1 - 2 * x[x_off + row * inputs + bit];
     const __global float *weight_row = weights + weights_off + (ulong)bit * units;

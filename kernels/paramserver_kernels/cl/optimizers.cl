@@ -72,6 +72,7 @@ void apply_optimizer(
   const float correction = constants.s7, epsilon = constants.s8, decay = constants.s9;
   const float l1 = constants.sa;
   const ulong start = get_global_id(0) * per_thread;
+  if (start >= size) return;
   const ulong end = min(start + per_thread, size);
   ulong x = start;
   uint16 max_lanes = 0;

@@ -63,7 +63,7 @@ class Launch(NamedTuple):
 
     kernel: Any
     grid: tuple[int, ...]
-    group: tuple[int, ...] | None
+    group: tuple[int, ...]
     args: tuple[Any, ...]
     work: float
 

@@ -64,7 +64,7 @@ class Kernel:
     def __call__(
         self,
         grid: tuple[int, ...],
-        group: tuple[int, ...] | None,
+        group: tuple[int, ...],
         *args: Any,
         work: float = math.inf,
         kernels: int = 1,
@@ -76,7 +76,7 @@ class Kernel:
 
         Args:
             grid: Global work size.
-            group: Work-group size; None lets the driver choose.
+            group: Work-group size, which must divide the global size.
             *args: pyopencl buffers (None if unused) and scalars.
             work: The estimated run time on one core, in nanoseconds. `DeviceContext.should_run_inline`
                 uses it to choose the queue.
@@ -104,7 +104,7 @@ class Kernel:
 
 
 def _enqueue_without_gil(
-    queue: Any, kernel: Any, grid: tuple[int, ...], group: tuple[int, ...] | None
+    queue: Any, kernel: Any, grid: tuple[int, ...], group: tuple[int, ...]
 ) -> bool:
     """Enqueue a kernel through ctypes, and return True if that succeeded.
 
@@ -116,7 +116,7 @@ def _enqueue_without_gil(
     function = getattr(ctypes.CDLL(cl._cl.__file__), "clEnqueueNDRangeKernel", None)
     sizes = ctypes.c_size_t * len(grid)
     handles = ctypes.c_void_p(queue.int_ptr), ctypes.c_void_p(kernel.int_ptr)
-    shape = len(grid), None, sizes(*grid), group and sizes(*group)
+    shape = len(grid), None, sizes(*grid), sizes(*group)
     return function is not None and function(*handles, *shape, 0, None, None) == 0
 
 

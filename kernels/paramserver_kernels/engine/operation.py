@@ -8,11 +8,36 @@ operation requires no change to the engines.
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
 Scalar = type[np.int32] | type[np.uint32] | type[np.uint64] | type[np.float32]
+
+
+class WorkGroup(NamedTuple):
+    """The division of a one-dimensional launch into work-groups.
+
+    Attributes:
+        size: The number of work-items in a work-group.
+        items: The number of items, such as elements or rows, that one work-group processes.
+    """
+
+    size: int
+    items: int
+
+    def launch_sizes(self, items: int) -> tuple[tuple[int], tuple[int]]:
+        """Return the global and the local work size of a launch over `items` items.
+
+        The global size is padded to whole work-groups, so the kernel must ignore the surplus items.
+        OpenCL 1.2 requires the local size to divide the global size. Without padding, a driver could
+        only choose work-groups of 3 for 818,241 = 3 * 311 * 877 items, and most GPU lanes would idle.
+        """
+        return (-(-items // self.items) * self.size,), (self.size,)
+
+
+ITEM_PER_THREAD = WorkGroup(128, 128)
+"""A GPU's default: one item for each work-item, in work-groups that fill whole warps and wavefronts."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +55,8 @@ class Operation:
         scalars: Types of the scalar arguments.
         reference: The NumPy implementation, called with the arrays and then the scalars. It computes
             in the arrays' dtype, so gradients can be checked by finite differences in float64.
+        group: The kernel's work-groups on a GPU, where `per_thread` is 1. On a CPU, a work-group has
+            one work-item.
     """
 
     name: str
@@ -37,9 +64,16 @@ class Operation:
     arrays: int
     scalars: tuple[Scalar, ...]
     reference: Callable[..., None]
+    group: WorkGroup = ITEM_PER_THREAD
 
     @classmethod
-    def of(cls, reference: Callable[..., None], source: str, *scalars: Scalar) -> Self:
+    def of(
+        cls,
+        reference: Callable[..., None],
+        source: str,
+        *scalars: Scalar,
+        group: WorkGroup = ITEM_PER_THREAD,
+    ) -> Self:
         """Create an operation from its NumPy reference function.
 
         A function named ``NAME_reference`` is paired with the kernel ``NAME`` in the file `source`. The
@@ -49,6 +83,5 @@ class Operation:
         arrays = reference.__code__.co_argcount
         if not reference.__code__.co_flags & inspect.CO_VARARGS:  # ``*args`` takes all scalars
             arrays -= len(scalars)
-        return cls(
-            reference.__name__.removesuffix("_reference"), source, arrays, scalars, reference
-        )
+        name = reference.__name__.removesuffix("_reference")
+        return cls(name, source, arrays, scalars, reference, group)

@@ -7,6 +7,7 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
+from paramserver_kernels.engine.operation import ITEM_PER_THREAD
 from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
@@ -48,7 +49,8 @@ class GpuConvolution(ConvolutionKernels):
             return x
         planes = shape.batch * shape.channels
         destination = self._x.get(planes * layout.plane)
-        self._pad((planes,), None, *x, destination, *layout.geometry, planes, 1)
+        sizes = ITEM_PER_THREAD.launch_sizes(planes)
+        self._pad(*sizes, *x, destination, *layout.geometry, planes, 1)
         return destination, 0
 
     def _run(
@@ -99,4 +101,5 @@ class GpuConvolution(ConvolutionKernels):
         arrays = (*grad_output, *x, partials, 0, *out, taps, bases, int(grad_bias is not None), 0)
         self._run(self._passes[2], shape, extents, *arrays, images * layout.groups)
         scalars = (count, shape.filters, size, items)
-        self._reduce((items,), None, partials, *out, *(grad_bias or out), *scalars)
+        sizes = ITEM_PER_THREAD.launch_sizes(items)
+        self._reduce(*sizes, partials, *out, *(grad_bias or out), *scalars)

@@ -7,7 +7,7 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import DeviceInfo
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import Operation, WorkGroup
 
 WORK_ITEMS_PER_UNIT = 4
 """The number of work-items per CPU compute unit, which is enough to balance the load.
@@ -25,8 +25,6 @@ class Operations:
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._cpu = device.info.type == "cpu"
-        # The work-group size is 1 on CPUs, because PoCL recompiles a kernel for every size.
-        self._group = (1,) if self._cpu else None
         self._programs: dict[str, object] = {}
         self._kernels: dict[str, Kernel] = {}
 
@@ -45,8 +43,12 @@ class Operations:
         per_thread = max(grain, -(-items // work_items)) if self._cpu else 1
         refs = (part for at in arrays for part in at or (None, 0))
         work = GRAIN_NS * items / grain if work is None else work
-        grid = (-(-items // per_thread),)
-        kernel(grid, self._group, *refs, *scalars, items, per_thread, work=work)
+        sizes = self._group(operation, per_thread).launch_sizes(items)
+        kernel(*sizes, *refs, *scalars, items, per_thread, work=work)
+
+    def _group(self, operation: Operation, per_thread: int) -> WorkGroup:
+        # The work-group size is 1 on CPUs, because PoCL recompiles a kernel for every size.
+        return WorkGroup(1, per_thread) if self._cpu else operation.group
 
     def _prepare(self, operation: Operation) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
@@ -61,7 +63,8 @@ class Operations:
             kernel = Kernel(device, program, operation.name, types)
             dummies = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
             scalars = [1 for _ in operation.scalars]
-            device.warm_up(lambda: kernel((1,), self._group, *dummies, *scalars, 0, 1, work=0.0))
+            sizes = self._group(operation, 1).launch_sizes(1)
+            device.warm_up(lambda: kernel(*sizes, *dummies, *scalars, 0, 1, work=0.0))
         self._kernels[operation.name] = kernel
         return kernel
 

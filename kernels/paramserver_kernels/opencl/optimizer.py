@@ -10,6 +10,7 @@ from pyopencl import cltypes
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
+from paramserver_kernels.engine.operation import ITEM_PER_THREAD, WorkGroup
 from paramserver_kernels.engine.optimizer import (
     OPTIMIZERS,
     CoefficientCache,
@@ -60,7 +61,8 @@ class OptimizerProgram:
 
     def __init__(self, device: DeviceContext, spec: OptimizerSpec) -> None:
         self._device = device
-        self._cpu = device.info.type == "cpu"
+        cpu = device.info.type == "cpu"
+        self._group = WorkGroup(1, ELEMENTS_PER_WORK_ITEM) if cpu else ITEM_PER_THREAD
         self._states = state_count(spec.name)
         codes = {f"OPTIMIZER_{name.upper()}": code for code, name in enumerate(OPTIMIZERS)}
         values = {**codes, "OPTIMIZER": OPTIMIZERS.index(spec.name), "STATES": self._states}
@@ -101,7 +103,7 @@ class OptimizerProgram:
         """
         if size == 0:
             return
-        per_thread = ELEMENTS_PER_WORK_ITEM if self._cpu else 1
+        per_thread = self._group.items // self._group.size
         arrays = (weights, out, gradient, *state, *(_NULL,) * (2 - self._states), max_magnitudes)
         scalars = np.array((*(offset for _, offset in arrays), size, per_thread), np.uint64)
         # Each argument adds launch overhead, so the scalars are packed into two vectors.
@@ -110,8 +112,7 @@ class OptimizerProgram:
             self._floats = np.zeros(16, np.float32)
             self._floats[: len(constants)] = constants
         self._kernel(
-            (-(-size // per_thread),),
-            (1,) if self._cpu else None,
+            *self._group.launch_sizes(size),
             *(buffer for buffer, _ in arrays),
             addend,
             *(*old_state, None, None)[:2],
