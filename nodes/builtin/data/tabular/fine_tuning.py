@@ -42,13 +42,19 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     A model with named inputs, such as an imported one, gets the columns of those names.
 
     Raises:
-        DataError: A column that the model reads is absent, and the user has not dropped it.
+        DataError: A column that the model reads is absent, and the user has not dropped it. Or a
+            query changed a column under its own name, and the new data has no query.
     """
     if (known := base.schema.tabular) is None:
         if base.inputs and config.columns is None and has_names(source):
             columns = tuple(find_inputs(source.name, source.names, base.inputs))
             return config.model_copy(update={"columns": columns})
         return config
+    if config.sql is None and (changed := [n for n in known.changed if n not in config.drop]):
+        raise DataError(
+            f"{source.name}: model.weights was trained on a query that changes {list_names(changed)}: "
+            "set data.sql to that query, or to 'FROM data' if the data is its result"
+        )
     present = {*source.names, *(n[:i] for n in source.names for i, c in enumerate(n) if c == ".")}
     absent = [name for name in known.columns if name not in present and name not in config.drop]
     if absent and not base.changed(config, "columns"):
@@ -189,7 +195,8 @@ def _extend(chain: Chain, column: pa.ChunkedArray, config: DataConfig, *, sparse
         for old in operations:
             extended += _additions(old, values[old.column], operations, config, sparse=sparse)
             apply_operation(old, values, report)
-        return source, extended
+        complete = source.complete and "missing" not in report.counts
+        return source.model_copy(update={"complete": complete}), extended
     return chain
 
 

@@ -302,15 +302,17 @@ class _TrainingRows:
         """
         config, target = self.config, self.target
         columns = tuple(one.name for one in pipeline.inputs)
-        changed = source.changed
+        known = self.base.schema.tabular if self.base else None
+        changed = {*source.changed, *(known.changed if known else ())}
+        points = {*source.point_columns, *(known.point_columns if known else ())}
         tabular = TabularSchema(
             pipeline=pipeline.to_json(),
             columns=columns,
             names=source.names,
             labels=target.names,
             named=source.named,
-            decimal_comma=source.decimal_comma,
-            point_columns=tuple(sorted(source.point_columns.intersection(columns))),
+            decimal_comma=source.decimal_comma or bool(known and known.decimal_comma),
+            point_columns=tuple(name for name in columns if name in points),
             from_query=config.sql is not None,
             changed=tuple(name for name in columns if name in changed),
             date_formats=tuple(source.date_formats.items()),

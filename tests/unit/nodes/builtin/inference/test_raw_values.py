@@ -14,6 +14,7 @@ import pytest
 import paramserver
 from nodes.builtin.data import Schema
 from nodes.builtin.data.pipeline.values import ValueCounts
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_frame
 from nodes.builtin.inference.serving.predictor import Predictor
@@ -78,6 +79,9 @@ def test_a_single_column_with_thousands(tmp_path: Path) -> None:
     expected = model.predict({"amount": 8000})
     assert model.predict(path) == served(model, [{"amount": "8.000"}]) == expected
     assert model.predict({"amount": "8.000"}, sql="FROM data") == expected
+    lines = "".join(json.dumps({"amount": n + 0.5, "y": n}) + "\n" for n in range(40))
+    tuned = load_text(tmp_path / "new.jsonl", lines, Pretrained(model.schema), **REGRESSION).schema
+    assert read_inputs({"amount": "8.000"}, tuned)[0] == read_inputs({"amount": 8000}, tuned)[0]
 
 
 @pytest.mark.parametrize(
@@ -161,6 +165,11 @@ def test_raw_values_are_not_taken_for_the_result_of_a_query(tmp_path: Path) -> N
             use()
     derived = model.predict({"temp": table["temp"] * 1.8 + 32}, sql="FROM data")
     np.testing.assert_allclose(model.predict(table, sql=query), derived, atol=1e-6)
+    base, new = Pretrained(model.schema), tmp_path / "new.csv"
+    with pytest.raises(DataError, match="query that changes 'temp': set data.sql"):
+        load_text(new, csv_text(table), base, **REGRESSION)
+    tuned = load_text(new, csv_text(table), base, sql="FROM data", **REGRESSION)
+    assert tuned.schema.tabular.changed == ("temp",)
 
 
 @pytest.mark.parametrize(
