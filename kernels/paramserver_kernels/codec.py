@@ -84,7 +84,7 @@ class CodecRunner:
 
         try:
             self._device = self._device or HostOperations(info)
-            if _self_test(self._device, name) == _self_test(None, name):
+            if encode_sample(self._device, name) == encode_sample(None, name):
                 return self._device
             problem = "its results differ from the reference"
         except (DeviceError, NotFinite) as error:
@@ -93,7 +93,7 @@ class CodecRunner:
         return None
 
 
-def _self_test(launch: Launcher | None, name: CodecName) -> list[bytes]:
+def encode_sample(launch: Launcher | None, name: CodecName) -> list[bytes]:
     """Encode and decode fixed test values, and return the bytes of the results.
 
     The values range from denormal to huge. The caller compares a device's results with those of the

@@ -7,12 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.ops import losses, reductions
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.ops import activations, attention, layer_norm, losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 CASE_DURATION = 0.06
@@ -63,6 +65,37 @@ def measure(engine: Engine) -> Iterator[Measurement]:
     yield from _elementwise(engine)
     yield from _losses(engine)
     yield from _optimizers(engine)
+
+
+def measure_layers(engine: Engine) -> Iterator[Measurement]:
+    """Benchmark convolution, attention, layer normalization and softmax, as `measure` does others."""
+
+    def rate(family: str, case: str, amount: float, unit: str, *call: Any) -> Measurement:
+        seconds = _time_per_call(engine, partial(call[0], *call[1:]))
+        return Measurement(family, case, amount * 1e-9 / seconds, unit)
+
+    x, y = (_random_array(engine, (16, 64, 32, 32), seed) for seed in (1, 2))
+    weights, window = _random_array(engine, (64, 64, 3, 3), 3), Window((3, 3), padding=(1, 1))
+    for case, *call in (
+        ("forward", engine.convolve, x, weights, y),
+        ("backward data", engine.convolve_backward_data, y, weights, x),
+        ("backward filter", engine.convolve_backward_filter, x, y, weights),
+    ):
+        yield rate("conv 3x3", case, 2 * x.size * 64 * 9, "GFLOP/s", *call, window)
+    batch, steps, heads, width = 16, 128, 4, 256
+    qkv, grad_qkv = (_random_array(engine, (batch, steps, 3 * width), seed) for seed in (1, 2))
+    out = engine.empty((batch, steps, width))
+    arrays = qkv, out, engine.empty((attention.attention_saved_size(batch, steps, heads),))
+    forward = partial(attention.attention, engine, heads=heads, causal=False)
+    backward = partial(attention.attention_gradient, engine, heads=heads, causal=False)
+    flops = 4 * out.size * steps
+    yield rate("attention", "forward", flops, "GFLOP/s", forward, *arrays)
+    yield rate("attention", "backward", 2 * flops, "GFLOP/s", backward, out, *arrays, grad_qkv)
+    x, y = (array.view(0, (4096, width)) for array in (x, y))
+    gain, moments = weights.view(0, (width,)), engine.empty((2, 4096))
+    normalize = layer_norm.layer_norm, engine, x, gain, gain, y, moments
+    yield rate("rows", "layer_norm", 8 * x.size, "GB/s", *normalize)
+    yield rate("rows", "softmax", 8 * x.size, "GB/s", activations.softmax, engine, x, y)
 
 
 def _time_per_call(engine: Engine, run: Callable[[], object]) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -23,6 +24,10 @@ def doctor(
     tune: Annotated[
         bool, typer.Option("--tune", help="Autotune the matmul kernels instead.")
     ] = False,
+    report: Annotated[
+        bool,
+        typer.Option("--report", help="Check every kernel instead, and write a file to share."),
+    ] = False,
     listen: Annotated[
         str | None,
         cluster_option(
@@ -39,11 +44,16 @@ def doctor(
             raise UserError(
                 "--listen, --secret-file, --config and --set need --join or --zookeeper"
             )
-        from paramserver.monitor import run_checks, tune_devices  # slow to import
+        if tune and report:
+            raise UserError("--tune and --report cannot be combined: run one after the other")
+        from paramserver.monitor import report_devices, run_checks, tune_devices  # slow to import
 
-        raise SystemExit(run_loop((tune_devices if tune else run_checks)(device, print)))
-    if device is not None or tune:
-        raise UserError("--device and --tune check this machine: omit --join and --zookeeper")
+        action = tune_devices if tune else report_devices if report else run_checks
+        raise SystemExit(run_loop(action(device, partial(print, flush=True))))
+    if device is not None or tune or report:
+        raise UserError(
+            "--device, --tune and --report check this machine: omit --join and --zookeeper"
+        )
     from paramserver.monitor import check_cluster
 
     target = resolve_cluster(options)

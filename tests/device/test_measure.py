@@ -1,6 +1,7 @@
 import pytest
 
 from paramserver_kernels import measure as measuring
+from paramserver_kernels import verify
 from paramserver_kernels.engine.interface import Engine
 
 
@@ -18,3 +19,10 @@ def test_every_kernel_family_is_measured(engine: Engine, monkeypatch: pytest.Mon
     }
     assert all(figure.value > 0 for figure in figures)
     assert str(figures[0]).startswith("launch pipelined: ")
+
+
+@pytest.mark.long  # the other files test the kernels; this test finds false alarms of the doctor
+@pytest.mark.heavy
+def test_a_working_device_passes_every_check(engine: Engine) -> None:
+    errors = {name: verify.check(engine, name) for name in verify.CHECKS}
+    assert {name: error for name, error in errors.items() if error > verify.TOLERANCE} == {}

@@ -3,7 +3,7 @@
 The health of a running cluster is assessed by `paramserver.monitor.health` instead.
 
 - `checks` has a module for each check of this machine. Start reading at `run_checks` below.
-- `findings` formats the report.
+- `findings` formats the output, and `report` writes the file of ``--report``.
 - `probe_process` runs `device_probe` and `network_probe` in subprocesses with a timeout.
 - `cluster` tests the connections to and from each peer, and `dial_back` is the peers' side of that.
 - `links` and `measurement` measure the speed of links, with the requests in `messages`.

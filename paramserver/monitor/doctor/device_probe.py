@@ -1,8 +1,8 @@
-"""Device probe process: ``python -m paramserver.monitor.doctor.device_probe [SELECT [choose|tune]]``.
+"""Device probe process: ``python -m paramserver.monitor.doctor.device_probe [SELECT [MODE]]``.
 
-Without arguments, lists all devices. With SELECT, opens that device, benchmarks its kernels and
-compares their results with NumPy's. ``choose`` only reports which device SELECT resolves to;
-``tune`` autotunes the matmul tiling.
+Without arguments, lists all devices. With SELECT, opens that device, compares the results of its basic
+kernels with NumPy's, and benchmarks them. The MODE ``all`` does so for all kernels, ``choose`` only
+reports which device SELECT resolves to, and ``tune`` autotunes the matmul tiling.
 """
 
 from __future__ import annotations
@@ -10,24 +10,31 @@ from __future__ import annotations
 import sys
 import time
 from dataclasses import asdict, astuple
+from itertools import chain
 
-from paramserver.monitor.doctor.checks.correctness import find_mismatches
 from paramserver.monitor.doctor.probe_process import ProbeChannel
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.device.selection import select_device
-from paramserver_kernels.errors import KernelError
+from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.factory import open_engine
-from paramserver_kernels.measure import measure
+from paramserver_kernels.measure import measure, measure_layers
+from paramserver_kernels.verify import BASIC_CHECKS, CHECKS, check
 
 
-def check_device(select: str, channel: ProbeChannel) -> None:
-    """Open, benchmark and verify a device, sending each result to the parent."""
+def check_device(select: str, channel: ProbeChannel, *, everything: bool) -> None:
+    """Open, verify and benchmark a device, sending each result to the parent."""
     start = time.perf_counter()
     engine = open_engine(select)
     channel.send(device=asdict(engine.info), seconds=time.perf_counter() - start)
-    for measurement in measure(engine):
+    for name in CHECKS if everything else BASIC_CHECKS:
+        channel.send(checking=name)  # so that the parent can say where a driver crashed
+        try:
+            channel.send(checked=name, result=check(engine, name))
+        except DeviceError as error:  # the other kernels may still compile
+            channel.send(checked=name, result=error.reason or str(error))
+    for measurement in chain(measure(engine), measure_layers(engine) if everything else ()):
         channel.send(measurement=asdict(measurement))
-    channel.send(wrong=find_mismatches(engine))
+    channel.send(end=True)
     engine.close()
 
 
@@ -55,7 +62,7 @@ def main() -> None:
         elif sys.argv[2:] == ["tune"]:
             tune_device(sys.argv[1], channel)
         elif len(sys.argv) > 1:
-            check_device(sys.argv[1], channel)
+            check_device(sys.argv[1], channel, everything=sys.argv[2:] == ["all"])
         else:
             channel.send(devices=[asdict(info) for info in devices()])
     except (KernelError, OSError) as error:

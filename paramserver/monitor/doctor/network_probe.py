@@ -6,7 +6,7 @@ import asyncio
 
 from paramserver.base import run_loop
 from paramserver.monitor.doctor.measurement import send_bytes
-from paramserver.monitor.doctor.probe_process import MAX_LIFETIME, ProbeChannel
+from paramserver.monitor.doctor.probe_process import MAX_SILENCE, ProbeChannel
 from paramserver.rpc import Identity, Server
 
 
@@ -14,7 +14,7 @@ async def serve(channel: ProbeChannel) -> None:
     """Serve over the peers' transport until this process is terminated."""
     server = Server(Identity("doctor", "server", 1), b"", send_bytes)
     channel.send(address=await server.listen("127.0.0.1", 0))
-    await asyncio.sleep(MAX_LIFETIME)
+    await asyncio.sleep(MAX_SILENCE)
 
 
 if __name__ == "__main__":

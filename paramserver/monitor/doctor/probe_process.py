@@ -2,7 +2,7 @@
 
 Drivers can crash or hang, and PoCL aborts if it cannot link. All device code therefore runs in a
 child process, which sends results as JSON lines. The child exits when its parent exits or stops it,
-or after `MAX_LIFETIME`.
+or when it has sent nothing for `MAX_SILENCE` seconds.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import IO, Any
 from paramserver.base import safe_path
 from paramserver.errors import NotReady
 
-MAX_LIFETIME = 120
-"""Seconds after which a child terminates itself."""
+MAX_SILENCE = 120
+"""Seconds without a message after which a child terminates itself."""
 
 EXIT_TIMEOUT = 1.0
 """Seconds to wait for a child to exit, both before and after killing it."""
@@ -38,7 +38,7 @@ class ProbeProcess:
     Args:
         process: The child, with piped stdin and stdout.
         errors: File that receives the child's stderr.
-        timeout: Total seconds allowed for all of the child's messages.
+        timeout: Seconds allowed for each of the child's messages.
     """
 
     def __init__(
@@ -47,7 +47,6 @@ class ProbeProcess:
         self._process = process
         self._errors = errors
         self._timeout = timeout
-        self._deadline = asyncio.get_running_loop().time() + timeout
 
     @property
     def pid(self) -> int:
@@ -62,7 +61,7 @@ class ProbeProcess:
         """
         assert self._process.stdout is not None
         try:
-            async with asyncio.timeout_at(self._deadline):
+            async with asyncio.timeout(self._timeout):
                 line = await self._process.stdout.readline()
                 if line.endswith(b"\n"):
                     document: dict[str, Any] = json.loads(line)
@@ -141,12 +140,13 @@ class ProbeChannel:
         os.dup2(2, 1)
         # SIGALRM's default action kills the process even if a driver never returns.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(MAX_LIFETIME)
+        signal.alarm(MAX_SILENCE)
         threading.Thread(target=_exit_with_parent, daemon=True).start()
 
     def send(self, **document: object) -> None:
         """Send the keyword arguments to the parent as one JSON object."""
         print(json.dumps(document), file=self._channel, flush=True)
+        signal.alarm(MAX_SILENCE)
 
 
 def _exit_with_parent() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -15,7 +16,10 @@ from paramserver.monitor.doctor.checks import devices as device_checks
 from paramserver.monitor.doctor.checks import network
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.probe_process import start_probe
+from paramserver.monitor.doctor.report import REPORT_FILE, report_devices
 from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
+from paramserver_kernels.verify import CHECKS
+from tests.harness import faulty_gpu
 from tests.harness.process import ROOT, Running, children_of, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -59,6 +63,29 @@ def test_healthy_machine_passes_all_checks(tmp_path: Path) -> None:
     families = {line.split()[0] for line in lines if line[2:3].strip()}
     assert {"launch", "matmul", "elementwise", "loss", "optimizer"} <= families
     assert lines.count("  ok       results match numpy") == len(devices())
+
+
+@pytest.mark.parametrize("device", ["numpy", pytest.param("cpu", marks=pytest.mark.long)])
+def test_report_has_every_check(tmp_path: Path, device: str) -> None:
+    done = run("paramserver", "doctor", "--report", "--device", device, cwd=tmp_path, seconds=600)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert f"10 of {len(CHECKS)} checks done" in done.stdout
+    (record,) = json.loads((tmp_path / REPORT_FILE).read_text())["devices"]
+    assert (list(record["errors"]), record["wrong"], record["failure"]) == (list(CHECKS), {}, "")
+    assert {"matmul", "conv", "attention"} <= {one.split()[0] for one in record["measurements"]}
+
+
+@pytest.mark.skipif(not devices(), reason="no OpenCL device on this host")
+async def test_report_quotes_a_compiler_without_its_paths(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", faulty_gpu.python_path(tmp_path))
+    monkeypatch.setenv(faulty_gpu.FAULT, "build")
+    assert await report_devices(faulty_gpu.NAME, lambda _: None) == 3
+    text = (tmp_path / REPORT_FILE).read_text()
+    assert "not supported" in json.loads(text)["devices"][0]["failure"]
+    assert "/" not in text
 
 
 async def test_one_device_can_be_chosen() -> None:
@@ -149,7 +176,8 @@ async def test_what_was_measured_before_a_crash_is_shown(
         "import os\nfrom paramserver.monitor.doctor.probe_process import ProbeChannel\n"
         "channel = ProbeChannel()\n"
         "measurement = {'family': 'matmul', 'case': 'nn/1x1x1', 'value': 12.5, 'unit': 'GFLOP/s'}\n"
-        "channel.send(measurement=measurement)\nprint('drivers talk')\nos.abort()\n"
+        "channel.send(measurement=measurement)\nchannel.send(checking='lstm')\n"
+        "print('drivers talk')\nos.abort()\n"
     )
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "half", text))
     monkeypatch.setattr(device_checks, "PROBE_MODULE", "half")
@@ -158,7 +186,7 @@ async def test_what_was_measured_before_a_crash_is_shown(
     await device_checks.check_devices(findings, "gpu")
     assert [line for line in printed if line.split() == ["matmul", "nn/1x1x1", "12.5"]]
     (problem,) = findings.problems
-    assert problem.what.startswith("--device gpu failed: the process was killed by SIGABRT")
+    assert problem.what.startswith("--device gpu failed in lstm: the process was killed by SIGABRT")
 
 
 async def test_probe_that_does_not_exit_is_killed(

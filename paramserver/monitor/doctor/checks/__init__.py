@@ -4,5 +4,5 @@ Each check reports to a `Findings` object. The checks of a cluster are in `docto
 
 - `versions`, `system` and `names` check the installation. `versions` is the simplest example.
 - `ports` and `network` check loopback connections and measure their speed.
-- `devices` benchmarks each device, `correctness` verifies its results, and `tune` autotunes it.
+- `devices` verifies and benchmarks each device, and `tune` autotunes it.
 """

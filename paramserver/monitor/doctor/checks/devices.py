@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import groupby
+from typing import Any
 
 from paramserver.errors import NotReady
 from paramserver.monitor.doctor.checks.versions import installed
@@ -14,13 +17,44 @@ from paramserver_kernels.device.discovery import INSTALL_HINT, pocl_wheel_unavai
 from paramserver_kernels.device.probe import PROBE_TIMEOUT, faulty_driver_hint
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.measure import Measurement
+from paramserver_kernels.verify import CHECKS, TOLERANCE
 
 PROBE_MODULE = "paramserver.monitor.doctor.device_probe"
 DISCOVERY_TIMEOUT = 10.0
 DEVICE_TIMEOUT = PROBE_TIMEOUT + 40.0
-"""Seconds to check one device; with a cold kernel cache, mostly compile time."""
+"""Seconds to wait for each result from a device; with a cold kernel cache, mostly compile time."""
 
 UNITS = ("GFLOP/s", "GB/s", "µs")
+CHECKS_PER_NOTE = 10
+
+
+@dataclass(slots=True)
+class DeviceRecord:
+    """The results of checking one device.
+
+    Attributes:
+        device: The fields of its `DeviceInfo`; empty if it could not be opened.
+        errors: The relative error of each check that gave a finite result.
+        wrong: What is wrong with each check that did not pass.
+        measurements: Its benchmarks.
+        failure: Why the checks ended early, or "".
+    """
+
+    device: dict[str, Any] = field(default_factory=dict)
+    errors: dict[str, float] = field(default_factory=dict)
+    wrong: dict[str, str] = field(default_factory=dict)
+    measurements: list[Measurement] = field(default_factory=list)
+    failure: str = ""
+
+    def add_result(self, name: str, result: float | str) -> None:
+        """Record the relative error of a check, or the reason why the device could not run it."""
+        if isinstance(result, str):
+            self.wrong[name] = result
+            return
+        if math.isfinite(result):
+            self.errors[name] = float(f"{result:.2g}")
+        if result > TOLERANCE:
+            self.wrong[name] = f"differs from numpy by {result:.2g}"
 
 
 async def find_devices() -> list[DeviceInfo]:
@@ -36,10 +70,15 @@ async def find_devices() -> list[DeviceInfo]:
         return [DeviceInfo(**one) for one in message["devices"]]
 
 
-async def check_devices(findings: Findings, device: str | None) -> None:
-    """Check ``device``, or all devices if it is None."""
+async def check_devices(
+    findings: Findings, device: str | None, records: list[DeviceRecord] | None = None
+) -> None:
+    """Check ``device``, or all devices if it is None.
+
+    If ``records`` is given, every operation is checked, and each device's results are added to it.
+    """
     if device is not None:
-        for reason in await _check_device(findings, device, f"--device {device}"):
+        for reason in await _check_device(findings, device, f"--device {device}", records):
             findings.problem(reason)
         return
     try:
@@ -49,7 +88,8 @@ async def check_devices(findings: Findings, device: str | None) -> None:
         return
     if devices:
         tried = [
-            await _check_device(findings, str(info.index), f"device {info}") for info in devices
+            await _check_device(findings, str(info.index), f"device {info}", records)
+            for info in devices
         ]
         some_work = not all(tried)
         for reason in (reason for reasons in tried for reason in reasons):
@@ -61,7 +101,7 @@ async def check_devices(findings: Findings, device: str | None) -> None:
             await _report_default_device(findings)
     elif pocl_wheel_unavailable():
         findings.note(f"no OpenCL device: {no_device_hint()}; falling back to numpy")
-        for reason in await _check_device(findings, "numpy", "numpy"):
+        for reason in await _check_device(findings, "numpy", "numpy", records):
             findings.problem(reason)
     else:
         findings.problem("no OpenCL device found", no_device_hint())
@@ -86,44 +126,57 @@ async def _report_default_device(findings: Findings) -> None:
     except NotReady as error:
         message = {"error": str(error)}
     if "chosen" in message:
-        findings.ok(f'device.select = "auto" selects {message["chosen"]}')
+        findings.ok(f'device.select = "auto" prefers {message["chosen"]}')
     else:
         findings.problem(f"no device could be selected: {message['error']}")
 
 
-async def _check_device(findings: Findings, select: str, name: str) -> list[str]:
+async def _check_device(
+    findings: Findings, select: str, name: str, records: list[DeviceRecord] | None
+) -> list[str]:
     """Check one device and report its measurements, including those taken before a failure.
 
     Returns:
         Error messages if the device failed to run. Incorrect results are not returned but reported as
         a problem here, even if other devices work.
     """
-    measurements: list[Measurement] = []
+    record, mode, during = DeviceRecord(), "basic" if records is None else "all", ""
     try:
-        async with start_probe(PROBE_MODULE, select, timeout=DEVICE_TIMEOUT) as probe:
-            message = await probe.receive()
-            if "device" in message:
-                info = DeviceInfo(**message["device"])
-                seconds = message["seconds"]
-                findings.ok(f"{info}, driver {info.driver}; kernels ready in {seconds:.1f} s")
-                message = await probe.receive()
-            while "measurement" in message:
-                measurements.append(Measurement(**message["measurement"]))
-                message = await probe.receive()
+        async with start_probe(PROBE_MODULE, select, mode, timeout=DEVICE_TIMEOUT) as probe:
+            while not {"end", "error"} & (message := await probe.receive()).keys():
+                during = f" in {message['checking']}" if "checking" in message else ""
+                _record_message(findings, record, message)
+            record.failure = message.get("error", "")
     except NotReady as error:
-        message = {"error": f"{name} failed: {error}"}
-    if measurements:
-        findings.table(measurement_rows(measurements), "<<>>>")
-    if "error" in message:
-        return [message["error"]]
-    if message["wrong"]:
+        record.failure = f"{name} failed{during}: {error}"
+    if records is not None:
+        records.append(record)
+    if record.measurements:
+        findings.table(measurement_rows(record.measurements), "<<>>>")
+    if record.wrong:
+        (check, reason), *others = record.wrong.items()
+        also = f"; also wrong: {', '.join(dict(others))}" if others else ""
         findings.problem(
-            f"{name} gives incorrect results: {', '.join(message['wrong'])} differ from numpy",
+            f"{name} gives incorrect results: {check}: {reason}{also}",
             "update its driver, or choose another device with device.select",
         )
-    else:
+    elif not record.failure:
         findings.ok("results match numpy")
-    return []
+    return [record.failure] if record.failure else []
+
+
+def _record_message(findings: Findings, record: DeviceRecord, message: dict[str, Any]) -> None:
+    """Add a message of the probe process to a device's record, and show the progress."""
+    if "device" in message:
+        record.device, info = message["device"], DeviceInfo(**message["device"])
+        findings.ok(f"{info}, driver {info.driver}; kernels ready in {message['seconds']:.1f} s")
+    elif "measurement" in message:
+        record.measurements.append(Measurement(**message["measurement"]))
+    elif "checked" in message:
+        record.add_result(message["checked"], message["result"])
+        done = len(record.errors | record.wrong)
+        if done % CHECKS_PER_NOTE == 0 or done == len(CHECKS):
+            findings.note(f"{done} of {len(CHECKS)} checks done, {len(record.wrong)} failed")
 
 
 def measurement_rows(measurements: Sequence[Measurement]) -> list[list[str]]:

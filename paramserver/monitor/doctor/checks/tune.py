@@ -8,7 +8,7 @@ from collections.abc import Callable
 from paramserver.errors import NotReady
 from paramserver.monitor.doctor.checks.devices import PROBE_MODULE, find_devices, no_device_hint
 from paramserver.monitor.doctor.findings import Findings
-from paramserver.monitor.doctor.probe_process import MAX_LIFETIME, start_probe
+from paramserver.monitor.doctor.probe_process import MAX_SILENCE, start_probe
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 
@@ -40,7 +40,7 @@ async def _tune(findings: Findings, select: str) -> None:
     rows: list[list[str]] = []
     ratios: list[float] = []
     try:
-        async with start_probe(PROBE_MODULE, select, "tune", timeout=MAX_LIFETIME) as probe:
+        async with start_probe(PROBE_MODULE, select, "tune", timeout=MAX_SILENCE) as probe:
             message = await probe.receive()
             if "device" in message:
                 findings.ok(str(DeviceInfo(**message["device"])))

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from paramserver.monitor.doctor.checks import devices, names, ports, system, versions
-from paramserver.monitor.doctor.checks.correctness import find_mismatches
 from paramserver.monitor.doctor.findings import Findings
+from paramserver.monitor.doctor.report import redact
+from paramserver_kernels import verify
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.operation import Operation
@@ -277,8 +278,25 @@ class FaultyEngine(NumpyEngine):
 
 
 def test_incorrect_device_results_are_detected() -> None:
-    assert find_mismatches(NumpyEngine(numpy_device())) == []
-    assert find_mismatches(FaultyEngine(numpy_device())) == ["column_sum"]
+    for engine, wrong in ((NumpyEngine, []), (FaultyEngine, ["column_sum"])):
+        record = devices.DeviceRecord()
+        for name in verify.BASIC_CHECKS:
+            record.add_result(name, verify.check(engine(numpy_device()), name))
+        assert list(record.wrong) == wrong
+
+
+@pytest.mark.parametrize(
+    "private",
+    [
+        *("/home/ada/.cache/k.cl:1:2:", "'/Users/Ada Lovelace/k.cl'", r"C:\Users\ada", "Ada"),
+        *("engine.example.org", "engine", "ada@example.org", "10.1.2.3", "fe80::1", "::1"),
+        *("2001:db8:0:1:2:3:4:5", "00:1a:2b:3c:4d:5e"),
+    ],
+)
+def test_a_report_has_no_personal_data(monkeypatch: pytest.MonkeyPatch, private: str) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "engine.example.org")
+    monkeypatch.setattr("getpass.getuser", lambda: "ada")
+    assert redact(f"llvm::Error: {private} in adam") == "llvm::Error: … in adam"
 
 
 def test_no_device_hint_mentions_icd_vendors(monkeypatch: pytest.MonkeyPatch) -> None:
