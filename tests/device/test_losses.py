@@ -196,6 +196,18 @@ def test_class_weights_scale_each_example(engine: Engine, name: str, dtype: type
     np.testing.assert_allclose(get(engine, stats), [rows[0] @ factors, rows[1].sum()], rtol=1e-5)
 
 
+@pytest.mark.parametrize("name", ["softmax_cross_entropy", "mean_squared_error"])
+def test_sample_weights_scale_each_example(engine: Engine, name: str) -> None:
+    output, target = example(name, (129, 17), 2.0)
+    expected, rows = reference_result(name, output, target)
+    weights = np.linspace(0, 3, 129, dtype=np.float32)
+    grad, stats = engine.empty(output.shape), engine.empty((2,))
+    arrays = put(engine, output), put(engine, target), grad, stats, losses.workspace(engine, 129)
+    getattr(losses, name)(engine, *arrays, sample_weights=put(engine, weights))
+    np.testing.assert_allclose(get(engine, grad), expected * weights[:, None], atol=1e-5)
+    np.testing.assert_allclose(get(engine, stats), rows @ weights, rtol=1e-5)
+
+
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     logits, stats = engine.empty((3, 4)), engine.empty((2,))
     rows, labels = losses.workspace(engine, 3), engine.empty((3,), np.int32)

@@ -49,7 +49,7 @@ def read_inputs(
         DataConfig.model_validate({"source": "digits", **keys}), label, labeled=labeled
     )
     with open_inputs(data, schema, options) as inputs:
-        xs, ys, _ = zip(*inputs.batches, strict=True)
+        xs, ys, *_ = zip(*inputs.batches, strict=True)
     return np.concatenate(xs), np.concatenate(ys) if labeled else np.empty(0)
 
 

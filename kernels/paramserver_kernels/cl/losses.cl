@@ -205,6 +205,20 @@ __kernel void weight_classes(
   }
 }
 
+/* Multiply each row's loss, correctness flag and gradient by the row's weight. */
+__kernel void weight_samples(
+  const __global float *weights, ulong weights_off, __global float *grad, ulong grad_off,
+  __global float *rows, ulong rows_off, int n, ulong items, int per_thread)
+{
+  EACH_ITEM(row)
+  {
+    const float weight = weights[weights_off + row];
+    rows[rows_off + row] *= weight;
+    rows[rows_off + items + row] *= weight;
+    for (int c = 0; c < n; c++) grad[grad_off + row * n + c] *= weight;
+  }
+}
+
 /* Sum the losses and correctness flags of rows[2,count] sequentially, as a single item. The losses
  * use compensated summation (Kahan 1965), so that solvers can compare sums over many rows. */
 __kernel void sum_rows(

@@ -1,6 +1,7 @@
 """Loss functions, each fused with its gradient.
 
-All share the signature `loss(engine, output, target, grad, stats, rows, weight, class_weights)`:
+All share the signature
+`loss(engine, output, target, grad, stats, rows, weight, class_weights, sample_weights)`:
 
 - `output`: [B,C], the model's output.
 - `target`: labels [B] or float32 targets [B,C], depending on the loss.
@@ -11,6 +12,8 @@ All share the signature `loss(engine, output, target, grad, stats, rows, weight,
 - `weight`: Multiplies the loss and the gradient, but not the count of correct predictions.
 - `class_weights`: [C], optional, for losses with labels; multiplies each example's loss and gradient
   by the weight of its label.
+- `sample_weights`: [B], optional; multiplies each example's loss, gradient and count as a correct
+  prediction.
 
 Labels are integers 0..C-1, stored as int32 or float32. An example labeled -1 (e.g. padding) is
 ignored: it has no loss or gradient and does not count as correct. Any other label gives NaN, as does
@@ -65,6 +68,7 @@ class Loss:
         rows: Array,
         weight: float = 1.0,
         class_weights: Array | None = None,
+        sample_weights: Array | None = None,
     ) -> None:
         """Validate the arrays, then enqueue the per-example loss and its reduction."""
         count, columns = check_matrix("loss", output, grad)
@@ -83,12 +87,18 @@ class Loss:
             if not self.labeled:
                 raise KernelError("loss: class weights need a loss with labels")
             check_arrays("loss", (class_weights, (columns,)))
+        if sample_weights is not None:
+            check_arrays("loss", (sample_weights, (count,)))
         scalars = (columns, weight, float_labels)
         grain = max(1, GRAIN // columns)
         engine.run(self.operation, (output, target, grad, rows), scalars, items=count, grain=grain)
         if class_weights is not None:
             arrays = (target, class_weights, grad, rows)
             engine.run(WEIGHT_CLASSES, arrays, (columns, float_labels), items=count, grain=grain)
+        if sample_weights is not None:
+            engine.run(
+                WEIGHT_SAMPLES, (sample_weights, grad, rows), (columns,), items=count, grain=grain
+            )
         engine.run(SUM_ROWS, (rows, stats), (count,), items=1)
 
 
@@ -184,6 +194,14 @@ def weight_classes_reference(
     grad *= factors[:, None]
 
 
+def weight_samples_reference(
+    weights: np.ndarray, grad: np.ndarray, rows: np.ndarray, _: int
+) -> None:
+    """Multiply each example's loss, correctness flag and gradient by the example's weight."""
+    rows.reshape(-1)[: 2 * len(weights)] *= np.tile(weights, 2)
+    grad *= weights[:, None]
+
+
 def sum_rows_reference(rows: np.ndarray, stats: np.ndarray, count: int) -> None:
     """Sum the per-example losses and correctness flags in float64."""
     pairs = rows.reshape(-1)[: 2 * count].reshape(2, count)
@@ -254,4 +272,5 @@ Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclas
 vector machines", as in scikit-learn and Keras.
 """
 WEIGHT_CLASSES = Operation.of(weight_classes_reference, "losses.cl", np.int32, np.int32)
+WEIGHT_SAMPLES = Operation.of(weight_samples_reference, "losses.cl", np.int32)
 SUM_ROWS = Operation.of(sum_rows_reference, "losses.cl", np.int32)

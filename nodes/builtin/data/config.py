@@ -206,6 +206,8 @@ class DataConfig(Section):
         label: The label column of tabular data, by name or zero-based index. Negative indices count
             from the end. A list of columns gives several regression targets, or the 0/1 columns of a
             multi-label classification.
+        sample_weight: A column of tabular data with each row's weight in the loss and in the metrics.
+            It is never a feature. In an .npz file, name the array `sample_weight` instead.
         header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
         classes: The number of classes; by default the number of distinct training labels. If set,
             integer labels are used as class indices.
@@ -292,6 +294,7 @@ class DataConfig(Section):
     validation: Fraction = 0.0
     validation_path: Location | None = None
     split_seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    sample_weight: ColumnKey | None = None
     split_by_time: ColumnKey | None = None
     split_by_group: ColumnKey | None = None
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
@@ -321,7 +324,7 @@ class DataConfig(Section):
             return self  # `load_recipe` sets the source, and validates again
         if self.path is not None and self.kind != _source_by_suffix(self.path):
             self._set_default("source", self.kind)  # peers cannot look into the folder
-        for key in ("sql", "split_by_time", "split_by_group"):
+        for key in ("sql", "sample_weight", "split_by_time", "split_by_group"):
             if getattr(self, key) is not None and self.kind not in TABULAR_FORMATS:
                 raise field_error(key, f"applies only to tabular data, not {self.kind}")
         if self.split_by_time is not None and self.split_by_group is not None:

@@ -98,7 +98,7 @@ class Dataset:
             )
         return (
             f"<Dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
-            f"{inputs}, {pluralize(self.outputs, *nouns)}>"
+            f"{inputs}, {pluralize(self.outputs, *nouns)}{', sample weights' * self.train.weighted}>"
         )
 
     @property
@@ -179,12 +179,19 @@ class Dataset:
         return self.train.buffers(rows)
 
     def minibatch(
-        self, seed: int, epoch: int, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+        self,
+        seed: int,
+        epoch: int,
+        start: int,
+        stop: int,
+        x: Floats,
+        y: npt.NDArray[Any],
+        w: Floats | None = None,
     ) -> IdBatch | None:
         """Copy the training rows at positions ``[start, stop)`` of an epoch into ``x`` and ``y``.
 
         The result depends only on the arguments and the manifest, and takes the same time at any
-        position. The blocks that follow are loaded in the background.
+        position. The blocks that follow are loaded in the background. `Split` describes ``w``.
 
         Raises:
             DataError: A block is missing or damaged, and cannot be fetched.
@@ -194,7 +201,7 @@ class Dataset:
         rows, blocks = order.rows(start, stop), self.train.blocks
         if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
             self.store.prefetch(blocks[number] for number in ahead)
-        ids = self.train.gather(rows, x, y)
+        ids = self.train.gather(rows, x, y, w)
         if self.augment is not None:
             self.augment(x, seed, epoch, rows)
             if self.manifest.reconstruct:

@@ -162,16 +162,20 @@ class Encoded:
             need no further preprocessing. Unsigned integers (pixels, tokens) are multiplied by a scale
             for each minibatch.
         sparse: The sparse features that follow the dense features, or the ids, if there are any.
+        weights: The sample weights [rows], if there are any. They are not inputs of the model.
     """
 
     dense: npt.NDArray[Any]
     sparse: Sparse | None = None
+    weights: Floats | None = None
 
     def __len__(self) -> int:
         return len(self.dense)
 
     def __getitem__(self, rows: Rows) -> Encoded:
-        return Encoded(take(self.dense, rows), None if self.sparse is None else self.sparse[rows])
+        sparse = None if self.sparse is None else self.sparse[rows]
+        weights = None if self.weights is None else take(self.weights, rows)
+        return Encoded(take(self.dense, rows), sparse, weights)
 
     @property
     def width(self) -> int:
@@ -191,7 +195,9 @@ class Encoded:
             return parts[0]
         sparse = [part.sparse for part in parts if part.sparse is not None]
         dense = np.concatenate([part.dense for part in parts])
-        return Encoded(dense, Sparse.concatenate(sparse) if sparse else None)
+        given = [part.weights for part in parts if part.weights is not None]
+        weights = np.concatenate(given) if given else None
+        return Encoded(dense, Sparse.concatenate(sparse) if sparse else None, weights)
 
     def to_dense(self, out: Floats | None = None, scale: float = 1.0) -> Floats:
         """Return all features, but no ids, as one array.
@@ -276,3 +282,8 @@ def fits_float32(values: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
     if values.dtype.itemsize <= np.dtype(np.float32).itemsize:
         return np.asarray(np.isfinite(values))  # float16 cannot hold float32's maximum
     return np.asarray(np.abs(values) <= FLOAT32_MAX)
+
+
+def invalid_weights(weights: npt.NDArray[Any]) -> Mask:
+    """Return a mask of the sample weights that are negative, or are not a finite float32."""
+    return ~fits_float32(weights) | (weights < 0)

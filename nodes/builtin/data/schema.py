@@ -26,6 +26,7 @@ class TabularSchema:
         from_query: True if the data was the result of `data.sql`.
         changed: Those of `columns` that the query gave other values under a raw column's name.
         date_formats: The query's raw columns of dates, each with its format.
+        sample_weight: The column of sample weights, if there was one.
         images: For each column of images, the index of its first feature and the shape of one image.
     """
 
@@ -39,6 +40,7 @@ class TabularSchema:
     from_query: bool = False
     changed: tuple[str, ...] = ()
     date_formats: tuple[tuple[str, str], ...] = ()
+    sample_weight: str | None = None
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 
     def __post_init__(self) -> None:
@@ -48,6 +50,13 @@ class TabularSchema:
             or {*self.columns} - features
         ):
             raise ValueError("names must list each label and each column once")
+        if self.sample_weight not in {None, *features.difference(self.columns)}:
+            raise ValueError("the sample weights must be another one of the names")
+
+    @property
+    def layout(self) -> list[str]:
+        """The columns in order, without the labels and the sample weights."""
+        return [name for name in self.names if name not in (*self.labels, self.sample_weight)]
 
 
 @dataclass(frozen=True)

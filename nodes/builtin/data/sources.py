@@ -7,12 +7,13 @@ This module is the only place that chooses between the kinds. A new kind impleme
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from pathlib import Path
 from typing import Any
 
 from pydantic import TypeAdapter
 
+from nodes.builtin.data.arrays.npz import check_weights
 from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.arrays.source import ArraySource
 from nodes.builtin.data.config import (
@@ -36,6 +37,7 @@ from nodes.builtin.data.readers.in_memory import (
     is_sparse_matrix,
     is_stream,
     peek,
+    to_array,
 )
 from nodes.builtin.data.remote.mirror import Mirror, local_path, local_sources
 from nodes.builtin.data.schema import Schema
@@ -114,7 +116,7 @@ def _input_format(data: Any, schema: Schema, options: InputOptions) -> SourceFor
     return "images" if list_media(data) else "mnist"
 
 
-def save_in_memory(data: Any, directory: Path) -> dict[str, object]:
+def save_in_memory(data: Any, directory: Path, sample_weight: object = None) -> dict[str, object]:
     """Write training data that is in memory to files, so that its run can be resumed and evaluated.
 
     Training then opens those files like any others.
@@ -122,6 +124,7 @@ def save_in_memory(data: Any, directory: Path) -> dict[str, object]:
     Args:
         data: Any kind of `InMemoryData`. An iterable is read once.
         directory: The run's directory.
+        sample_weight: An array with the weight of each row of ``x``, if ``data`` is ``(x, y, ...)``.
 
     Returns:
         The recipe values that load the files, by dotted key.
@@ -131,6 +134,12 @@ def save_in_memory(data: Any, directory: Path) -> dict[str, object]:
         UserError: A file already exists.
         NotReady: The disk is full, or the directory is not writable.
     """
+    weights = None
+    if sample_weight is not None:
+        if not isinstance(data, list | tuple) or len(data) not in (2, 4) or is_batched(data):
+            raise DataError("sample_weight: an array needs data=(x, y): otherwise name a column")
+        rows = len(data[1]) if isinstance(data[1], Sized) else 0
+        weights = check_weights("sample_weight", to_array(sample_weight, "sample_weight"), rows)
     if is_batched(data):
         pairs, data = peek(data)
         if pairs:
@@ -139,8 +148,8 @@ def save_in_memory(data: Any, directory: Path) -> dict[str, object]:
     if is_stream(data) or is_frame(data) or is_frame(x) or is_sparse_matrix(x):
         from nodes.builtin.data.tabular.in_memory import write_frames  # slow to import
 
-        return write_frames(data, [directory / name for name in FRAME_FILES])
-    return write_arrays(data, directory / ARRAYS_FILE)
+        return write_frames(data, [directory / name for name in FRAME_FILES], weights)
+    return write_arrays(data, directory / ARRAYS_FILE, weights)
 
 
 def load_dataset(

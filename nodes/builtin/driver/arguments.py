@@ -30,7 +30,12 @@ from paramserver.errors import ConfigurationError, UserError
 
 RecipeSource = str | Path | Mapping[str, object] | Recipe
 
-SHORTHANDS = {"label": "data.label", "device": "device.select", **PEER_KEYS}
+SHORTHANDS = {
+    "label": "data.label",
+    "sample_weight": "data.sample_weight",
+    "device": "device.select",
+    **PEER_KEYS,
+}
 
 
 def sort_sources(
@@ -143,13 +148,18 @@ class RecipeArguments:
         recipe, data, flags = self.recipe, self.data, self.flags
         if isinstance(recipe, Recipe):
             recipe = _as_document(recipe, flags)
+        weights = flags.get("data.sample_weight")
+        if isinstance(weights, str | int):  # a column, as opposed to an array
+            weights = None
         if data is None:
             assert recipe is not None  # checked by `sort_sources`
             yield self._load(recipe, flags), None
             return
         paths = [(directory / name).absolute() for name in SAVED_DATA_FILES]
         try:
-            keys = save_in_memory(data, directory.absolute())
+            keys = save_in_memory(data, directory.absolute(), weights)
+            if weights is not None:
+                flags = {key: value for key, value in flags.items() if key != "data.sample_weight"}
             files = [Path(str(keys[key])) for key in ("data.path", "data.test_path") if key in keys]
             for path in files:
                 track(path)

@@ -9,6 +9,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
+import numpy.typing as npt
+
 from nodes.builtin.data.readers.in_memory import (
     InMemoryData,
 )
@@ -111,7 +113,8 @@ def train(
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
             Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
             ``shards``, ``workers``, ``cpus``, ``gpus`` and ``memory`` match the command-line
-            options: ``on="ray", peers="2:8", memory="4G"``.
+            options: ``on="ray", peers="2:8", memory="4G"``. ``sample_weight`` is a column's name,
+            or an array with a weight for each row of ``x``.
 
     Returns:
         The metrics, the training history and the model.
@@ -279,6 +282,7 @@ def evaluate(
     data: LabeledData | None = None,
     *,
     label: str | Sequence[str] | None = None,
+    sample_weight: npt.ArrayLike | None = None,
     header: bool | None = None,
     sql: str | None = None,
     device: str = "auto",
@@ -290,6 +294,7 @@ def evaluate(
         data: A file or a data frame of labeled rows, or ``(x, y)``; defaults to the test split of
             its recipe.
         label: The label column of tabular data, or several; defaults to the recipe's.
+        sample_weight: The weight of each row; defaults to the data's own sample weights, if it has any.
         header: Whether a CSV file has a header line; defaults to the recipe's setting.
         sql: A query that derives the model's columns from the tabular data. The query reads that data
             under the table name ``data``.
@@ -309,4 +314,12 @@ def evaluate(
     """
     trained = model if isinstance(model, TrainedModel) else load(model)
     with reporting(progress=False):
-        return evaluate_model(trained, data, label=label, header=header, sql=sql, device=device)
+        return evaluate_model(
+            trained,
+            data,
+            label=label,
+            sample_weight=sample_weight,
+            header=header,
+            sql=sql,
+            device=device,
+        )

@@ -37,7 +37,7 @@ def untrained_loss(
     if others or not usual or head.weight * model.positions != 1:
         return None
     if dataset.task == "classification":
-        counts = dataset.class_counts() * (1.0 if class_weights is None else class_weights)
+        counts = dataset.train.class_totals() * (1.0 if class_weights is None else class_weights)
         shares = counts[counts > 0] / counts.sum()
         constant = float(-(shares * np.log(shares)).sum())
     else:

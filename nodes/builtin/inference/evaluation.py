@@ -14,11 +14,11 @@ import numpy as np
 from pydantic import ValidationError
 
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
+from nodes.builtin.data.arrays.npz import check_weights
 from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.config import PATH_KEYS
-from nodes.builtin.data.encoded import Labels
 from nodes.builtin.data.pretrained import Pretrained
-from nodes.builtin.data.readers.in_memory import DataFrame, is_frame
+from nodes.builtin.data.readers.in_memory import DataFrame, is_frame, to_array
 from nodes.builtin.inference.baseline import find_warnings
 from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
@@ -27,7 +27,7 @@ from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.errors import DataError
 from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
-from paramserver.base import Doubles, echo, open_file, pluralize
+from paramserver.base import Doubles, Floats, echo, open_file, pluralize
 from paramserver.checkpoint import Bucket, ObjectUrl
 from paramserver.config import MAX_DOCUMENT_BYTES
 from paramserver.errors import UserError
@@ -47,6 +47,7 @@ def evaluate_model(
     data: LabeledData | None,
     *,
     label: str | Sequence[str] | None = None,
+    sample_weight: object = None,
     header: bool | None = None,
     sql: str | None = None,
     device: str = "auto",
@@ -58,6 +59,7 @@ def evaluate_model(
         trained: The model.
         data: The data to evaluate on; None for the test split of the model's recipe.
         label: Label column of tabular data, or several; by default those used in training.
+        sample_weight: An array with each row's weight, in place of any weights in the data.
         header: Whether a CSV file has a header row; by default as in training.
         sql: A query over tabular data. The query in the model's recipe is never run.
         device: Device selector, as for ``--device``.
@@ -82,6 +84,11 @@ def evaluate_model(
             dataset = _load_recipe_dataset(trained, data_root, sql)
             inputs = InputBatches(len(dataset.test), _batches(dataset, dataset.test))
             description = f"the test split of {dataset.name}"
+        if sample_weight is not None:
+            given = check_weights(
+                "sample_weight", to_array(sample_weight, "sample_weight"), inputs.rows
+            )
+            inputs = replace(inputs, batches=_with_weights(inputs.batches, given))
         forward, name = stack.enter_context(open_forward(device, trained))
         echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
         batches = trained.run_batches(inputs, forward)
@@ -111,19 +118,19 @@ def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str
         InputBatches(len(data.validation), _batches(data, data.validation)),
     )
     width = schema.positions * schema.outputs
-    zeros = ((np.zeros((len(x), width)), y) for x, y, _ in inputs.batches)
+    zeros = ((np.zeros((len(batch.x), width)), batch) for batch in inputs.batches)
     batches = zeros if trained is None else trained.run_batches(inputs)
     return compute_metrics(schema, _accumulate(schema, batches, inputs.rows))
 
 
 def _accumulate(
-    schema: Schema, batches: Iterable[tuple[Doubles, Labels | None]], rows: int
+    schema: Schema, batches: Iterable[tuple[Doubles, InputBatch]], rows: int
 ) -> MetricState:
     """Return the metric state of batches of outputs and labels, which have ``rows`` rows in all."""
     states: list[MetricState] = []
-    for outputs, targets in batches:
-        assert targets is not None
-        states.append(compute_state(schema, outputs, targets, rows))
+    for outputs, batch in batches:
+        assert batch.y is not None
+        states.append(compute_state(schema, outputs, batch.y, rows, batch.weights))
         if len(states) > MAX_UNMERGED_STATES:
             states = [merge_states(states)]
     return merge_states(states)
@@ -135,8 +142,18 @@ def _batches(data: Dataset, split: Split) -> Iterator[InputBatch]:
     for start in range(0, len(split), MAX_BATCH_ROWS):
         stop = min(start + MAX_BATCH_ROWS, len(split))
         x, y = data.buffers(stop - start)
-        ids = split.read(start, stop, x, y)
-        yield InputBatch(x, y if target is None else target.inverse(y), ids)
+        w = np.ones(len(x), np.float32) if split.weighted else None
+        ids = split.read(start, stop, x, y, w)
+        yield InputBatch(x, y if target is None else target.inverse(y), ids, w)
+
+
+def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[InputBatch]:
+    """Yield the batches, each with its part of the sample weights of all rows."""
+    done = 0
+    for batch in batches:
+        yield batch._replace(weights=weights[done : (done := done + len(batch.x))])
+    if done != len(weights):
+        raise DataError("sample_weight: no longer matches the rows, because some were left out")
 
 
 @contextlib.contextmanager

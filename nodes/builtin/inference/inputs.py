@@ -25,11 +25,13 @@ class InputBatch(NamedTuple):
         x: float32 features [rows, features].
         y: Their labels, if those were asked for.
         ids: Their ids, if the model reads any.
+        weights: Their sample weights, if labels were asked for and the data has any.
     """
 
     x: Floats
     y: Labels | None
     ids: IdBatch | None = None
+    weights: Floats | None = None
 
 
 @dataclass(frozen=True)
@@ -61,4 +63,6 @@ def _split(x: Encoded, y: Labels | None) -> Iterator[InputBatch]:
     for start in range(0, len(x), step):
         rows = slice(start, start + step)
         part = x[rows]
-        yield InputBatch(part.to_dense(), None if y is None else y[rows], part.id_batch())
+        yield InputBatch(
+            part.to_dense(), None if y is None else y[rows], part.id_batch(), part.weights
+        )

@@ -10,7 +10,6 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.inference.exact_sums import FRACTION_BITS, mean
 from nodes.builtin.inference.metric_state import TOP_K, MetricState
 from paramserver.base import Doubles, Floats
 
@@ -18,7 +17,7 @@ MAX_CONFUSION_CLASSES = 1000
 """The largest number of classes for which a confusion matrix is computed."""
 
 Totals = npt.NDArray[Any]
-"""Numbers of rows."""
+"""Numbers of rows, or sums of their sample weights."""
 
 
 def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
@@ -44,6 +43,8 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
       `precision`, `recall` and `f1`.
     - `confusion`: The confusion matrix [true class][predicted class]; None for more than
       `MAX_CONFUSION_CLASSES` classes.
+
+    With sample weights, every metric is weighted, but `rows`, `predicted` and `confusion` count rows.
 
     Multi-label metrics, for which a class is predicted if its probability exceeds 0.5:
 
@@ -83,18 +84,19 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
 
 
 def _multilabel(schema: Schema, state: MetricState) -> dict[str, object]:
-    cells = np.zeros((schema.outputs, 2, 2), np.int64)
-    cells.flat[state.pairs] = state.counts
+    counts, cells = np.zeros((2, schema.outputs, 2, 2))
+    counts.flat[state.pairs], cells.flat[state.pairs] = state.counts, state.cell_totals()
     true, predicted, correct = cells[:, 1].sum(axis=1), cells[:, :, 1].sum(axis=1), cells[:, 1, 1]
-    scores, decisions = _class_scores(true, predicted, correct), state.rows * schema.outputs
+    scores = _class_scores(true, predicted, correct)
     pooled = _class_scores(*(one.sum(keepdims=True) for one in (true, predicted, correct)))
     shares = _ratio(cells.sum(axis=2), cells.sum(axis=(1, 2))[:, None])
-    areas = map(_binary_auc, state.scores.T, state.labels.T == 1)
+    columns = zip(state.scores.T, state.labels.T == 1, strict=True)
+    areas = [_binary_auc(logits, positive, state.weights) for logits, positive in columns]
     defined = [area for area in areas if area is not None]
     return {
-        "loss": mean(state.sums[0], state.rows),
-        "subset_accuracy": state.sums[1] / state.rows,
-        "hamming_loss": int((true + predicted - 2 * correct).sum()) / decisions,
+        "loss": state.sums[0] / state.sums[2],
+        "subset_accuracy": state.sums[1] / state.sums[2],
+        "hamming_loss": float((cells[:, 0, 1] + cells[:, 1, 0]).sum() / cells.sum()),
         "macro": {name: float(values.mean()) for name, values in scores.items()},
         "micro": {name: float(values[0]) for name, values in pooled.items()},
         "roc_auc": _mean(defined) if defined else None,
@@ -102,7 +104,9 @@ def _multilabel(schema: Schema, state: MetricState) -> dict[str, object]:
             "hamming_loss": float(shares.min(axis=1).mean()),
             "loss": _entropy(shares) / schema.outputs,
         },
-        "classes": _list_classes(schema, true, predicted, scores),
+        "classes": _list_classes(
+            schema, counts[:, 1].sum(axis=1), counts[..., 1].sum(axis=1), scores
+        ),
     }
 
 
@@ -127,92 +131,94 @@ def _entropy(shares: Doubles) -> float:
 
 
 def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
-    classes, rows = schema.outputs, state.rows
+    classes, totals = schema.outputs, state.cell_totals()
     labels, predictions = np.divmod(state.pairs, classes)
-    true, predicted, correct = (np.zeros(classes, np.int64) for _ in range(3))
-    np.add.at(true, labels, state.counts)
-    np.add.at(predicted, predictions, state.counts)
-    hits = labels == predictions
-    correct[labels[hits]] = state.counts[hits]
+    true, predicted = (np.bincount(codes, totals, classes) for codes in (labels, predictions))
+    correct = np.bincount(labels, totals * (labels == predictions), classes)
+    rows, guesses = (np.bincount(codes, state.counts, classes) for codes in (labels, predictions))
     scores = _class_scores(true, predicted, correct)
-    accuracy = int(correct.sum()) / rows
+    accuracy = float(correct.sum() / true.sum())
     present = true + predicted > 0
-    shares = true[true > 0] / rows
+    shares = true[true > 0] / true.sum()
     confusion = None
     if classes <= MAX_CONFUSION_CLASSES:
         matrix = np.zeros((classes, classes), np.int64)
         matrix[labels, predictions] = state.counts
         confusion = matrix.tolist()
     return {
-        "loss": mean(state.sums[0], rows),
+        "loss": state.sums[0] / state.sums[2],
         "accuracy": accuracy,
-        "top_5": state.sums[1] / rows if classes > TOP_K else None,
+        "top_5": state.sums[1] / state.sums[2] if classes > TOP_K else None,
         "macro": {name: float(values[present].mean()) for name, values in scores.items()},
         "micro": dict.fromkeys(("precision", "recall", "f1"), accuracy),
-        "mcc": _matthews(true.tolist(), predicted.tolist(), int(correct.sum())),
-        "roc_auc": _roc_auc(state.scores, state.labels),
+        "mcc": _matthews(true.tolist(), predicted.tolist(), float(correct.sum())),
+        "roc_auc": _roc_auc(state.scores, state.labels, state.weights),
         "balanced_accuracy": float(scores["recall"][true > 0].mean()),
         "baseline": {
             "class": schema.labels[int(true.argmax())],
-            "accuracy": int(true.max()) / rows,
+            "accuracy": float(shares.max()),
             "balanced_accuracy": 1 / len(shares),
             "loss": _entropy(shares),
         },
-        "classes": _list_classes(schema, true, predicted, scores),
+        "classes": _list_classes(schema, rows, guesses, scores),
         "confusion": confusion,
     }
 
 
-def _matthews(true: list[int], predicted: list[int], correct: int) -> float:
+def _matthews(true: list[float], predicted: list[float], correct: float) -> float:
     """Return the multiclass Matthews correlation coefficient (Gorodkin 2004)."""
     rows = sum(true)
     covariance = correct * rows - sum(t * p for t, p in zip(true, predicted, strict=True))
-    variances = (rows**2 - sum(t**2 for t in true)) * (rows**2 - sum(p**2 for p in predicted))
-    return covariance / math.sqrt(variances) if variances else 0.0
+    variances = math.prod(sum(one) ** 2 - sum(n**2 for n in one) for one in (true, predicted))
+    return covariance / math.sqrt(variances) if variances > 0 else 0.0
 
 
-def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32]) -> float | None:
+def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32], weights: Floats) -> float | None:
     """Return the ROC AUC of logits [rows, classes], one-vs-rest and macro-averaged if multiclass."""
     outputs = scores.astype(np.float64)
     if scores.shape[1] == 2:
-        areas = [_binary_auc(outputs[:, 1] - outputs[:, 0], labels == 1)]
+        areas = [_binary_auc(outputs[:, 1] - outputs[:, 0], labels == 1, weights)]
     else:
         # Log-probabilities rank rows as probabilities do, but do not underflow to 0.
         outputs -= outputs.max(axis=1, keepdims=True, initial=-np.inf)
         outputs -= np.log(np.exp(outputs).sum(axis=1, keepdims=True))
-        areas = [_binary_auc(outputs[:, code], labels == code) for code in np.unique(labels)]
+        areas = [
+            _binary_auc(outputs[:, code], labels == code, weights) for code in np.unique(labels)
+        ]
     defined = [area for area in areas if area is not None]
     return _mean(defined) if defined else None
 
 
-def _binary_auc(scores: Floats | Doubles, positive: npt.NDArray[np.bool_]) -> float | None:
+def _binary_auc(
+    scores: Floats | Doubles, positive: npt.NDArray[np.bool_], weights: Floats
+) -> float | None:
     """Return the ROC AUC of a binary classifier, or None if only one class occurs.
 
     The AUC is the fraction of (positive, negative) pairs that are ranked correctly. A tie counts as
-    half.
+    half. Unless ``weights`` is empty, a pair counts as the product of its sample weights.
     """
     _, ranks = np.unique(scores, return_inverse=True)
-    positives = np.bincount(ranks[positive], minlength=len(scores))
-    negatives = np.bincount(ranks[~positive], minlength=len(scores))
-    pairs = int(positives.sum()) * int(negatives.sum())
+    factors = weights if len(weights) else 1.0
+    positives, negatives = (np.bincount(ranks, mask * factors) for mask in (positive, ~positive))
+    pairs = float(positives.sum() * negatives.sum())
     below = np.cumsum(negatives) - negatives
-    return int((positives * (2 * below + negatives)).sum()) / (2 * pairs) if pairs else None
+    return float((positives * (2 * below + negatives)).sum()) / (2 * pairs) if pairs else None
 
 
 def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
-    rows = state.rows
+    *sums, weight = state.sums
     scale = schema.target.std if schema.target is not None else (1.0,) * schema.outputs
     names = schema.target_names or map(str, range(schema.outputs))
     mse, mae, variances, defined_r2 = [], [], [], []
     r2: list[float | None] = []
-    for first in range(0, len(state.sums), 4):
-        total, squares, squared_errors, absolute_errors = state.sums[first : first + 4]
-        mse.append(mean(squared_errors, rows))
-        mae.append(mean(absolute_errors, rows))
-        variance = (rows * squares << FRACTION_BITS) - total**2
-        variances.append(max(variance, 0) / (rows**2 << 2 * FRACTION_BITS))
+    for first in range(0, len(sums), 4):
+        total, squares, squared_errors, absolute_errors = sums[first : first + 4]
+        mse.append(squared_errors / weight)
+        mae.append(absolute_errors / weight)
+        variance = weight * squares - total**2
+        variances.append(max(variance, 0) / weight**2)
         if variance > 0:
-            defined_r2.append((variance - (rows * squared_errors << FRACTION_BITS)) / variance)
+            defined_r2.append((variance - weight * squared_errors) / variance)
         r2.append(defined_r2[-1] if variance > 0 else None)
     return {
         "loss": _mean([error / std**2 for error, std in zip(mse, scale, strict=True)]),
@@ -235,6 +241,6 @@ def _mean(values: Sequence[float]) -> float:
     return math.fsum(values) / len(values)
 
 
-def _ratio(numerator: npt.NDArray[np.int64], denominator: npt.NDArray[np.int64]) -> Doubles:
-    ratio: Doubles = numerator / np.maximum(denominator, 1)
+def _ratio(numerator: Totals, denominator: Totals) -> Doubles:
+    ratio: Doubles = numerator / np.where(denominator > 0, denominator, 1)
     return ratio

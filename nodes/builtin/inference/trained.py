@@ -17,12 +17,12 @@ import numpy.typing as npt
 from pydantic import ValidationError
 
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source, parse_labels
-from nodes.builtin.data.encoded import IdBatch, Labels, fits_float32
+from nodes.builtin.data.encoded import IdBatch, fits_float32
 from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.readers.in_memory import DataFrame
 from nodes.builtin.data.schema import Schema
-from nodes.builtin.inference.inputs import InputBatches, open_inputs
+from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_model
 from nodes.builtin.models.forward import Forward, HostForward
 from nodes.builtin.models.model import Model
@@ -358,12 +358,12 @@ class TrainedModel:
 
     def run_batches(
         self, inputs: InputBatches, forward: Forward | None = None
-    ) -> Iterator[tuple[Doubles, Labels | None]]:
-        """Run the model on each batch of preprocessed ``inputs``; yield its outputs and the labels."""
+    ) -> Iterator[tuple[Doubles, InputBatch]]:
+        """Run the model on each batch of preprocessed ``inputs``; yield its outputs and the batch."""
         start = 0
-        for features, labels, ids in inputs.batches:
-            yield self.run_preprocessed(features, forward, start, ids=ids), labels
-            start += len(features)
+        for batch in inputs.batches:
+            yield self.run_preprocessed(batch.x, forward, start, ids=batch.ids), batch
+            start += len(batch.x)
 
     def input_options(
         self,

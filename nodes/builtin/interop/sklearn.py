@@ -11,10 +11,10 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 from scipy.sparse import csr_array
-from scipy.special import softmax
+from scipy.special import expit, softmax
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 from sklearn.utils import check_array, check_consistent_length, check_random_state
-from sklearn.utils.multiclass import check_classification_targets
+from sklearn.utils.multiclass import check_classification_targets, is_multilabel
 from sklearn.utils.validation import check_is_fitted, column_or_1d, validate_data
 
 from nodes.builtin.data.readers.in_memory import is_sparse_matrix
@@ -91,7 +91,9 @@ class Estimator(BaseEstimator):
         check_consistent_length(X, y)
         return X, y
 
-    def _fit(self, X: Any, y: npt.NDArray[Any], keys: Mapping[str, Any]) -> Self:
+    def _fit(self, X: Any, y: npt.NDArray[Any], sample_weight: Any, keys: dict[str, Any]) -> Self:
+        if sample_weight is not None:
+            keys["data.sample_weight"] = np.atleast_1d(np.asarray(sample_weight))
         seed = self.random_state
         if not isinstance(seed, int | np.integer):
             seed = check_random_state(seed).randint(np.iinfo(np.int32).max)
@@ -137,25 +139,41 @@ class Classifier(ClassifierMixin, Estimator):
         ```
     """
 
-    def fit(self, X: Any, y: Any) -> Self:
-        """Train on the rows ``X`` and their labels ``y`` [rows]."""
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.classifier_tags.multi_label = True
+        return tags
+
+    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
+        """Train on the rows ``X`` and their labels ``y``: [rows], or a 0/1 matrix [rows, classes]."""
         X, y = self._validate(X, y)
+        self._indicator_type = y.dtype if is_multilabel(y) else None
+        if self._indicator_type is not None:
+            self.classes_ = np.arange(y.shape[1])
+            return self._fit(X, y.astype(np.float64), sample_weight, {"data.task": "multilabel"})
         y = column_or_1d(y, warn=True)
         check_classification_targets(y)
         self.classes_, indices = np.unique(y, return_inverse=True)
-        if len(self.classes_) < 2:
+        weighted = np.asarray(sample_weight) != 0
+        counted = indices[weighted] if weighted.shape == indices.shape else indices
+        if len(np.unique(counted)) == 1:
             raise ValueError("y has only one class, and a classifier needs two or more")
         keys = {"data.task": "classification", "data.classes": len(self.classes_)}
-        return self._fit(X, indices, keys)
+        return self._fit(X, indices, sample_weight, keys)
 
     def predict_proba(self, X: Any) -> Doubles:
         """Return the probability of each class, [rows, classes]."""
-        return np.asarray(softmax(self._outputs(X), axis=1))
+        logits = self._outputs(X)
+        return np.asarray(
+            softmax(logits, axis=1) if self._indicator_type is None else expit(logits)
+        )
 
     def predict(self, X: Any) -> npt.NDArray[Any]:
-        """Return the most probable class of each row."""
-        best = self._outputs(X).argmax(axis=1)
-        return np.asarray(self.classes_[best])
+        """Return the most probable class of each row, or a 0/1 matrix if ``y`` was one."""
+        logits = self._outputs(X)
+        if self._indicator_type is not None:
+            return (logits > 0).astype(self._indicator_type)
+        return np.asarray(self.classes_[logits.argmax(axis=1)])
 
 
 class Regressor(RegressorMixin, Estimator):
@@ -166,10 +184,10 @@ class Regressor(RegressorMixin, Estimator):
         tags.target_tags.multi_output = True
         return tags
 
-    def fit(self, X: Any, y: Any) -> Self:
+    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Train on the rows ``X`` and their targets ``y``, [rows] or [rows, targets]."""
         X, y = self._validate(X, y)
-        return self._fit(X, y.astype(np.float64), {"data.task": "regression"})
+        return self._fit(X, y.astype(np.float64), sample_weight, {"data.task": "regression"})
 
     def predict(self, X: Any) -> Doubles:
         """Return the predictions: [rows] for one target, and otherwise [rows, targets]."""

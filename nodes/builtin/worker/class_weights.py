@@ -17,8 +17,9 @@ def resolve_class_weights(
 ) -> Floats | None:
     """Return the weight of each class as float32 [classes], or None if ``setting`` is None.
 
-    The weights are scaled to a mean of 1 over all training rows. PyTorch instead divides by the
-    weights' sum in each minibatch, which would make a step depend on its split into microbatches.
+    The weights are scaled to a mean of 1 over all training rows, like sample weights, which they
+    multiply. PyTorch instead divides by the weights' sum in each minibatch, which would make a step
+    depend on its split into microbatches.
 
     Raises:
         ConfigurationError: The task is a regression, or a name is not one of the classes.
@@ -29,9 +30,9 @@ def resolve_class_weights(
         raise ConfigurationError(
             "train.class_weights: applies only to classification with one class per row"
         )
-    names, counts = dataset.schema.labels, dataset.class_counts()
+    names, counts = dataset.schema.labels, dataset.train.class_totals()
     if isinstance(setting, str):
-        weights = 1 / np.maximum(counts, 1)
+        weights = 1 / np.where(counts > 0, counts, 1)
     else:
         if unknown := sorted(set(setting) - set(names)):
             raise ConfigurationError(

@@ -20,7 +20,7 @@ from nodes.builtin.inference.metric_state import (
 from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.row_buffers import SparseInput
-from nodes.builtin.worker.learner import Learner
+from nodes.builtin.worker.learner import Learner, Minibatch
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
 from paramserver.base import Floats, Span
 from paramserver.scheduler import Split
@@ -34,8 +34,8 @@ MAX_STAGED_BYTES = 16 << 20
 MAX_ENQUEUED_STEPS = 64
 """Maximum number of local steps enqueued before the host waits for the device."""
 
-Examples = tuple[Floats, Labels, SparseInput | None]
-"""The inputs, targets and sparse input of one pass, as `Learner.gradient` takes them."""
+Examples = tuple[Floats, Labels, Floats, SparseInput | None]
+"""The inputs, targets, sample weights and sparse input of one pass of `Learner.gradient`."""
 
 
 class ModelCompute:
@@ -92,13 +92,18 @@ class ModelCompute:
             local=local,
             pretraining=pretraining,
             class_weights=class_weights,
+            sample_weighted=dataset.manifest.weighted,
         )
         wanted = (
             min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
             if local
             else 0
         )
-        self._x, self._y = dataset.buffers(max(self._rows, wanted))
+        self._x, self._y, self._w = self._buffers(max(self._rows, wanted))
+
+    def _buffers(self, rows: int) -> tuple[Floats, Labels, Floats]:
+        """Allocate arrays for the features, the labels and the sample weights of ``rows`` examples."""
+        return *self._dataset.buffers(rows), np.ones(rows, np.float32)
 
     def codec_runner(self) -> CodecRunner:
         """Return the runner that compresses and decompresses vectors on this worker's device."""
@@ -167,9 +172,9 @@ class ModelCompute:
         self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
     ) -> StepResult:
         """Compute the summed gradient of the examples in ``span``, in one forward and backward pass."""
-        x, y, sparse = self._examples("train", epoch, span)
+        x, y, w, sparse = self._examples("train", epoch, span)
         position = BatchPosition(self._seed, epoch, span.start, info)
-        return self._learner.gradient(weights, x, y, out, position, sparse=sparse)
+        return self._learner.gradient(weights, x, y, out, position, sparse=sparse, sample_weights=w)
 
     def _prepare(self, split: Split | Literal["train"], epoch: int, start: int, stop: int) -> None:
         """Let a subclass load the data that the examples ``[start, stop)`` need, before they are used.
@@ -184,19 +189,25 @@ class ModelCompute:
         """
         rows = len(span)
         if rows > len(self._x):
-            self._x, self._y = self._dataset.buffers(rows)
-        x, y = self._x[:rows], self._y[:rows]
-        self._read(split, epoch, span, x, y)
-        return x, y, None
+            self._x, self._y, self._w = self._buffers(rows)
+        x, y, w = self._x[:rows], self._y[:rows], self._w[:rows]
+        self._read(split, epoch, span, x, y, w)
+        return x, y, w, None
 
     def _read(
-        self, split: Split | Literal["train"], epoch: int, span: Span, x: Floats, y: Labels
+        self,
+        split: Split | Literal["train"],
+        epoch: int,
+        span: Span,
+        x: Floats,
+        y: Labels,
+        w: Floats,
     ) -> IdBatch | None:
-        """Copy examples into ``x`` and ``y``, and return their ids if they have any."""
+        """Copy examples into ``x``, ``y`` and ``w``, and return their ids if they have any."""
         if split == "train":
-            return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
+            return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
         rows = self._dataset.test if split == "test" else self._dataset.validation
-        return rows.read(span.start, span.stop, x, y)
+        return rows.read(span.start, span.stop, x, y, w)
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Take one local optimizer step for each minibatch that is not empty.
@@ -221,10 +232,8 @@ class ModelCompute:
         out[:] = 0
         return StepResult(0, {"loss": 0.0})
 
-    def _minibatches(
-        self, epoch: int, batches: Sequence[Span]
-    ) -> Iterator[tuple[Floats, npt.NDArray[Any], BatchPosition]]:
-        """Load each minibatch in ``batches``, and yield its features, its targets and its position.
+    def _minibatches(self, epoch: int, batches: Sequence[Span]) -> Iterator[Minibatch]:
+        """Load each minibatch in ``batches``, and yield it.
 
         The minibatches share one host buffer. Before reusing a part of it, the method waits until the
         device has finished reading that part.
@@ -236,12 +245,13 @@ class ModelCompute:
                 self._learner.wait()
                 used = ahead = 0
             if rows > len(self._x):
-                self._x, self._y = self._dataset.buffers(rows)
-            x, y = self._x[used : used + rows], self._y[used : used + rows]
-            self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y)
+                self._x, self._y, self._w = self._buffers(rows)
+            part = slice(used, used + rows)
+            x, y, w = self._x[part], self._y[part], self._w[part]
+            self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
             used += rows
             ahead += 1
-            yield x, y, BatchPosition(self._seed, epoch, span.start)
+            yield x, y, BatchPosition(self._seed, epoch, span.start), w
 
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
@@ -251,17 +261,19 @@ class ModelCompute:
         states = []
         self._prepare(split, 0, start, stop)
         for first in range(start, stop, self._rows):
-            x, y, sparse = self._examples(split, 0, Span(first, min(first + self._rows, stop)))
+            x, y, w, sparse = self._examples(split, 0, Span(first, min(first + self._rows, stop)))
             outputs = np.empty((len(x), self._model.width), np.float32) if split == "test" else None
             total += self._learner.evaluate(
-                weights, x, y, outputs, weighted=split != "test", sparse=sparse
+                weights, x, y, outputs, weighted=split != "test", sparse=sparse, sample_weights=w
             )
             weights = None
             if outputs is not None and np.isfinite(outputs).all():
-                states.append(self._metric_state(outputs, y))
+                states.append(self._metric_state(outputs, y, w))
         return replace(total, measured=serialize_state(merge_states(states))) if states else total
 
-    def _metric_state(self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any]) -> MetricState:
+    def _metric_state(
+        self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any], w: Floats
+    ) -> MetricState:
         """Return the mergeable state of the test metrics for one batch of outputs and targets.
 
         Standardized regression outputs and targets are first converted back to their original units.
@@ -271,7 +283,8 @@ class ModelCompute:
             outputs = self._model.predictions(outputs)
         if schema.target is not None:
             outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
-        return compute_state(schema, outputs, targets, len(self._dataset.test))
+        test = self._dataset.test
+        return compute_state(schema, outputs, targets, len(test), w if test.weighted else None)
 
 
 def _join_rows(parts: Sequence[Mapping[str, RowGradient]]) -> dict[str, RowGradient]:

@@ -36,8 +36,11 @@ from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
 
-Minibatch = tuple[Floats, npt.NDArray[Any], BatchPosition]
-"""The inputs, targets and position of one minibatch, as `Learner.gradient` takes them."""
+Minibatch = (
+    tuple[Floats, npt.NDArray[Any], BatchPosition]
+    | tuple[Floats, npt.NDArray[Any], BatchPosition, Floats]
+)
+"""The inputs, targets, position and any sample weights of a minibatch; see `Learner.gradient`."""
 
 MAX_REPLAYS = 256
 """The maximum number of cached recordings of kernel launches. A full cache is cleared."""
@@ -68,6 +71,7 @@ class Learner:
         local: Settings for `local_steps`, which requires it.
         pretraining: The layer-wise pretraining schedule of the first epochs.
         class_weights: float32 [classes]; the factor of each class in the loss.
+        sample_weighted: True if every minibatch comes with sample weights. Otherwise they are ignored.
     """
 
     def __init__(
@@ -80,9 +84,10 @@ class Learner:
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
+        sample_weighted: bool = False,
     ) -> None:
         self._engine = engine
-        self._class_weights = class_weights
+        self._class_weights, self._sample_weighted = class_weights, sample_weighted
         self._pretraining = pretraining
         self._model = model
         self._stochastic = model.is_stochastic
@@ -129,6 +134,7 @@ class Learner:
         position: BatchPosition = DEFAULT_POSITION,
         *,
         sparse: SparseInput | None = None,
+        sample_weights: Floats | None = None,
     ) -> StepResult:
         """Compute the gradient of the loss, summed over the examples, and wait for the device.
 
@@ -141,11 +147,12 @@ class Learner:
             position: Selects the random numbers and the pretraining stage. If its microbatch has
                 ``transfers``, the call keeps the promises of an `OverlapCompute`.
             sparse: The examples' ids and their rows, if the model has sparse layers.
+            sample_weights: float32 [rows]; the factor of each example in the loss and the accuracy.
 
         Returns:
             The metrics summed over the examples, and the gradients of the rows.
         """
-        rows = self._load(x, y, sparse)
+        rows = self._load(x, y, sample_weights, sparse)
         self._seed_rng(0, position)
         if (transfers := position.microbatch.transfers) is not None:
             if self._overlaps:
@@ -235,13 +242,14 @@ class Learner:
         *,
         weighted: bool = False,
         sparse: SparseInput | None = None,
+        sample_weights: Floats | None = None,
     ) -> StepResult:
         """Run the forward pass in inference mode, and return the metrics summed over the examples.
 
         If ``outputs`` [rows, width] is given, it receives the model's outputs. The class weights apply
         only if ``weighted`` is True. The other arguments are as in `gradient`.
         """
-        rows, given = self._load(x, y, sparse), self._host.upload(weights)
+        rows, given = self._load(x, y, sample_weights, sparse), self._host.upload(weights)
 
         def compute() -> None:
             self._forward(given, rows, 0, training=False, weighted=weighted)
@@ -337,8 +345,11 @@ class Learner:
         assert self._local is not None
         if step == self._local.local_steps:
             raise ModelError(f"more minibatches than local_steps ({step})")
-        x, y, position = minibatch
-        rows, stage = self._load(x, y), self._stage_at(position)
+        x, y, position = minibatch[:3]
+        rows, stage = (
+            self._load(x, y, minibatch[3] if len(minibatch) == 4 else None),
+            self._stage_at(position),
+        )
         self._seed_rng(step, position)
         what = self._pretrainer.replay_key(stage, position.microbatch)
         self._replay(
@@ -424,7 +435,13 @@ class Learner:
             self._replays[key] = replays
         return replays
 
-    def _load(self, x: Floats, y: npt.NDArray[Any], sparse: SparseInput | None = None) -> int:
+    def _load(
+        self,
+        x: Floats,
+        y: npt.NDArray[Any],
+        sample_weights: Floats | None,
+        sparse: SparseInput | None = None,
+    ) -> int:
         rows = len(x)
         if not rows:
             raise ModelError("the minibatch is empty")
@@ -439,7 +456,7 @@ class Learner:
             if buffers.load(sparse):
                 self._replays.clear()
         self._input.put(x)
-        self._targets.put(y)
+        self._targets.put(y, sample_weights)
         return rows
 
     def _seed_rng(self, step: int, position: BatchPosition) -> None:
@@ -471,7 +488,9 @@ class Learner:
         self._replays.clear()
         self._max_batch = 0  # nothing fits if one of these allocations fails
         self._input = engine.staging((rows, model.inputs))
-        self._targets = Targets(engine, model, rows, self._class_weights)
+        self._targets = Targets(
+            engine, model, rows, self._class_weights, sample_weighted=self._sample_weighted
+        )
         self._activations = Activations(engine, model, plan_activations(model, rows, training=True))
         self._pretrainer = Pretrainer(engine, self._pretraining, rows)
         self._max_batch = rows

@@ -21,11 +21,12 @@ _Range = tuple[Split | Literal["train"], int, int, int]
 
 
 class _Gathered(NamedTuple):
-    """The features, targets and ids of a range of examples, without the ids' table rows."""
+    """The features, targets, sample weights and ids of a range of examples, without table rows."""
 
     range: _Range
     x: Floats
     y: Labels
+    w: Floats
     ids: IdBatch
 
 
@@ -65,10 +66,10 @@ class SparseModelCompute(ModelCompute):
     def _gather(self, wanted: _Range) -> _Gathered:
         if self._gathered is None or self._gathered.range != wanted:
             split, epoch, start, stop = wanted
-            x, y = self._dataset.buffers(stop - start)
-            ids = self._read(split, epoch, Span(start, stop), x, y)
+            x, y, w = self._buffers(stop - start)
+            ids = self._read(split, epoch, Span(start, stop), x, y, w)
             assert ids is not None
-            self._gathered = _Gathered(wanted, x, y, ids)
+            self._gathered = _Gathered(wanted, x, y, w, ids)
         return self._gathered
 
     def _prepare(self, split: Split | Literal["train"], epoch: int, start: int, stop: int) -> None:
@@ -83,6 +84,6 @@ class SparseModelCompute(ModelCompute):
 
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
         assert self._gathered is not None
-        (_, _, first, _), x, y, _ = self._gathered
+        (_, _, first, _), x, y, w, _ = self._gathered
         start, stop = span.start - first, span.stop - first
-        return x[start:stop], y[start:stop], self._sparse.select(start, stop)
+        return x[start:stop], y[start:stop], w[start:stop], self._sparse.select(start, stop)

@@ -31,11 +31,17 @@ class Targets:
 
     The buffers have room for ``rows`` examples. Labels have the shape [rows, positions]. A model with
     several heads splits the target columns among them. ``class_weights`` [classes], if given, holds the
-    weight of each class in the loss.
+    weight of each class in the loss. If ``sample_weighted`` is True, each example has a weight too.
     """
 
     def __init__(
-        self, engine: Engine, model: Model, rows: int, class_weights: Floats | None = None
+        self,
+        engine: Engine,
+        model: Model,
+        rows: int,
+        class_weights: Floats | None = None,
+        *,
+        sample_weighted: bool = False,
     ) -> None:
         self._engine = engine
         self._model = model
@@ -47,13 +53,17 @@ class Targets:
         if class_weights is not None:
             self._class_weights = engine.empty(class_weights.shape)
             engine.upload(self._class_weights, class_weights)
+        self._sample_weights = engine.staging((rows,)) if sample_weighted else None
         self._work = losses.workspace(engine, rows * model.positions)
         several = model.heads if len(model.heads) > 1 else ()
         self._per_head = [engine.empty((rows, head.source.size)) for head in several]
 
-    def put(self, y: npt.NDArray[Any]) -> None:
-        """Upload the targets of the next minibatch."""
+    def put(self, y: npt.NDArray[Any], sample_weights: Floats | None = None) -> None:
+        """Upload the targets of the next minibatch, and its examples' weights if they have any."""
         self._staged.put(y)
+        if self._sample_weights is not None:
+            assert sample_weights is not None
+            self._sample_weights.put(sample_weights)
 
     def compute_loss(
         self, outputs: Sequence[Array], activations: Activations, stats: Array, *, weighted: bool
@@ -61,9 +71,10 @@ class Targets:
         """Enqueue each head's loss and its gradient with respect to the head's output.
 
         ``stats`` [heads, 2] receives each head's summed loss and its number of correct predictions.
+        The class weights apply only if ``weighted`` is True, whereas sample weights always apply.
         """
         engine, rows, start = self._engine, outputs[0].shape[0], 0
-        given = self._staged.array
+        given, staged = self._staged.array, self._sample_weights
         for index, (head, output) in enumerate(zip(self._model.heads, outputs, strict=True)):
             units = output.shape[-1]
             count = rows * self._model.positions
@@ -83,4 +94,5 @@ class Targets:
                 self._work,
                 weight=head.weight,
                 class_weights=self._class_weights if weighted else None,
+                sample_weights=None if staged is None else staged.array.view(0, (rows,)),
             )

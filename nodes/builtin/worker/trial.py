@@ -144,9 +144,16 @@ class _FirstRows(Dataset):
     """A dataset whose epochs are not shuffled, so that a minibatch needs only its first block."""
 
     def minibatch(
-        self, seed: int, epoch: int, start: int, stop: int, x: Floats, y: npt.NDArray[Any]
+        self,
+        seed: int,
+        epoch: int,
+        start: int,
+        stop: int,
+        x: Floats,
+        y: npt.NDArray[Any],
+        w: Floats | None = None,
     ) -> IdBatch | None:
-        return self.batch(np.arange(start, stop), x, y)
+        return self.train.gather(np.arange(start, stop), x, y, w)
 
 
 class _Step:

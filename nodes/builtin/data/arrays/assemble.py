@@ -12,7 +12,7 @@ import numpy.typing as npt
 from nodes.builtin.data.blocks.manifest import SPLITS, SplitName
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
-from nodes.builtin.data.encoded import Encoded, Labels, RawFeatures
+from nodes.builtin.data.encoded import Encoded, Labels, RawFeatures, Rows
 from nodes.builtin.data.pipeline.scaling import Transform, chunks
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
@@ -20,6 +20,7 @@ from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
 from nodes.run import Progress
+from paramserver.base import Floats
 
 
 @dataclass(frozen=True, eq=False)
@@ -29,10 +30,16 @@ class Examples:
     Attributes:
         x: Features [rows, features] of any real dtype.
         y: int32 class indices [rows], or targets [rows, targets].
+        weights: Positive sample weights [rows], if there are any.
     """
 
     x: RawFeatures
     y: Labels
+    weights: Floats | None = None
+
+    def weights_of(self, rows: Rows) -> Floats | None:
+        """Return the sample weights of some rows, if there are any."""
+        return None if self.weights is None else self.weights[rows]
 
 
 @dataclass(frozen=True, eq=False)
@@ -123,9 +130,11 @@ def assemble(
     elif pixels:
         transform = Transform(scale)
     else:
+        kept = np.flatnonzero(splits == TRAIN)
         transform = Transform.fit(
-            RowView(train.x, np.flatnonzero(splits == TRAIN)), standardize=config.standardize
+            RowView(train.x, kept), standardize=config.standardize, weights=train.weights_of(kept)
         )
+        del kept
     if base is not None:
         details |= {"target": base.target(config, outputs), "inherited": True}
     named: dict[SplitName, Examples | None] = {
@@ -141,7 +150,7 @@ def assemble(
             for split, rows in given.items():
                 for start, x in chunks(rows.x):
                     span = slice(start, start + len(x))
-                    encoded = Encoded(x if raw else transform.apply(x))
+                    encoded = Encoded(x if raw else transform.apply(x), None, rows.weights_of(span))
                     writer.add(splits[span] if split == "train" else split, encoded, rows.y[span])
                     progress.advance(len(x))
         return writer.finish()

@@ -14,13 +14,13 @@ import numpy.typing as npt
 from nodes.builtin.data.arrays.assemble import Examples, RowView, assemble
 from nodes.builtin.data.config import DataConfig, Task
 from nodes.builtin.data.dataset import Dataset
-from nodes.builtin.data.encoded import RawFeatures, fits_float32
+from nodes.builtin.data.encoded import RawFeatures, fits_float32, invalid_weights
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.scaling import chunks
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.numpy_files import array_names, array_shape, read_npz
 from nodes.errors import DataError
-from paramserver.base import echo, join_first
+from paramserver.base import Floats, echo, join_first
 
 TRAIN, TEST, VALIDATION = "", "_test", "_validation"
 """The split ids: the suffixes of the canonical array names x, x_test and x_validation."""
@@ -33,7 +33,7 @@ _ARRAY_NAME = re.compile(
     rf"(?:({'|'.join(SPLIT_NAMES)})_?)?(\w+?)(?:_?({'|'.join(SPLIT_NAMES)}))?", re.IGNORECASE
 )
 _ARRAY_ALIASES = (
-    {"x": "x", "y": "y"},
+    {"x": "x", "y": "y", "sample_weight": "w", "sample_weights": "w"},
     dict.fromkeys(("data", "images", "features", "inputs"), "x")
     | dict.fromkeys(("label", "labels", "target", "targets"), "y"),
 )
@@ -60,12 +60,13 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     """
     assert config.path is not None
     present = {role[1:] for role in find_arrays(config.path)}
-    arrays = {TRAIN: read_xy(config.path, [TRAIN])}
+    places = {TRAIN: (config.path, [TRAIN])}
     for subset, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
         if path is not None:
-            arrays[subset] = read_xy(path, [subset, TRAIN])
+            places[subset] = path, [subset, TRAIN]
         elif subset in present:
-            arrays[subset] = read_xy(config.path, [subset])
+            places[subset] = config.path, [subset]
+    arrays = {subset: read_xy(*place) for subset, place in places.items()}
     for subset, (x, y) in arrays.items():
         if config.example_shape is None:
             arrays[subset] = x._replace(values=channels_first(x.values)), y
@@ -85,6 +86,8 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         subset: attach_labels(flat[subset], y, encoder, config.task)
         for subset, (_, y) in arrays.items()
     }
+    for subset, (path, splits) in places.items():
+        rows[subset] = attach_weights(rows[subset], read_weights(path, splits))
     train = rows[TRAIN]
     for subset, other in rows.items():
         location, (_, *shape) = arrays[subset][0].location, arrays[subset][0].values.shape
@@ -116,7 +119,8 @@ def find_arrays(path: Path) -> dict[str, str]:
 
     Features may be named x, data, images, features or inputs, and labels y, label(s) or target(s).
     Names are case-insensitive, and may have train, test or val as a prefix or suffix. The
-    positional arrays of `numpy.savez`, arr_0 and arr_1, are x and y.
+    positional arrays of `numpy.savez`, arr_0 and arr_1, are x and y. Sample weights, w, are named
+    sample_weight(s).
 
     Raises:
         DataError: Two arrays map to the same canonical name.
@@ -151,6 +155,35 @@ def read_xy(path: Path, splits: Sequence[str]) -> tuple[NamedArray, NamedArray]:
     """
     x, y = _read(path, splits, "xy")
     return x, y
+
+
+def read_weights(path: Path, splits: Sequence[str]) -> NamedArray | None:
+    """Read the sample weights that go with the result of `read_xy`, if the file has any."""
+    by_role = find_arrays(path)
+    name = by_role.get("w" + next(subset for subset in splits if f"x{subset}" in by_role))
+    return NamedArray(f"{path}: array {name!r}", read_npz(path, [name])[name]) if name else None
+
+
+def check_weights(location: str, values: npt.NDArray[Any], rows: int) -> Floats:
+    """Return an array of sample weights as float32 [rows], or raise `DataError` if it is invalid."""
+    if values.shape != (rows,) or values.dtype.kind not in "buif":
+        raise DataError(f"{location} is {values.dtype} {list(values.shape)}, not {rows:,} numbers")
+    if (bad := invalid_weights(values.astype(np.float64))).any():
+        raise DataError(
+            f"{location}, row {bad.argmax()}: has {values[bad][0]!s}, but a sample weight is a finite "
+            "number of at least 0"
+        )
+    if not (weights := values.astype(np.float32)).any():
+        raise DataError(f"{location}: all sample weights are zero")
+    return weights
+
+
+def attach_weights(rows: Examples, given: NamedArray | None) -> Examples:
+    """Return the examples with the sample weights ``given``, but without those whose weight is 0."""
+    if given is None:
+        return rows
+    kept = np.flatnonzero(weights := check_weights(*given, len(rows.y)))
+    return Examples(RowView(rows.x, kept), rows.y[kept], weights[kept])
 
 
 def read_x(path: Path, splits: Sequence[str]) -> NamedArray:

@@ -24,11 +24,14 @@ from nodes.builtin.data.readers.in_memory import (
     writing,
 )
 from nodes.errors import DataError
+from paramserver.base import Floats
 
 ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 
 
-def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
+def write_arrays(
+    data: InMemoryData, path: Path, weights: Floats | None = None
+) -> dict[str, object]:
     """Write in-memory data to a new .npz file.
 
     A `Dataset` is written already preprocessed, and the returned keys disable further preprocessing.
@@ -36,6 +39,7 @@ def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
     Args:
         data: The dataset or arrays.
         path: The file to create.
+        weights: The sample weights of the training arrays.
 
     Returns:
         The recipe values that load the file, by dotted key.
@@ -60,7 +64,7 @@ def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
         if not len(data.test):
             keys["data.test"] = 0.0  # the default would hold out a test split
     else:
-        arrays = validate_arrays(data)
+        arrays = validate_arrays(data) | ({} if weights is None else {"sample_weight": weights})
     require_absent(path)
     with writing(path), path.open("xb") as file:
         np.savez(file, **arrays)  # type: ignore[arg-type]
@@ -92,6 +96,8 @@ def _dataset_arrays(data: Dataset) -> dict[str, npt.NDArray[Any]]:
             x = data.transform.apply(x)
         if len(x):
             arrays |= {f"x{suffix}": x.reshape(len(x), *data.shape), f"y{suffix}": split.labels()}
+        if split.weighted:
+            arrays[f"sample_weight{suffix}"] = split.weights()
     return arrays
 
 

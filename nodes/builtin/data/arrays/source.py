@@ -61,7 +61,7 @@ class ArraySource(Source):
         Each label must be a class name. If no class name is a number, a class index is accepted too.
         """
         x: RawFeatures
-        y = None
+        y = weights = None
         if not options.labeled and not isinstance(self.data, Path):
             x = _to_array(self.data, schema)
         else:
@@ -74,7 +74,10 @@ class ArraySource(Source):
                         f"{labels.location} has {y.shape[1]} targets, but the model has "
                         f"{schema.outputs}"
                     )
-        yield ModelInputs(len(x), scaled_chunks(x, y, schema))
+                is_npz = isinstance(self.data, Path) and self.data.suffix.lower() == ".npz"
+                if is_npz and (given := npz.read_weights(self.data, PREFERRED_SPLITS)):
+                    weights = npz.check_weights(*given, len(x))
+        yield ModelInputs(len(x), scaled_chunks(x, y, schema, weights))
 
 
 def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedArray | None]:
@@ -99,12 +102,16 @@ def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedA
 
 
 def scaled_chunks(
-    x: RawFeatures, y: Labels | None, schema: Schema
+    x: RawFeatures, y: Labels | None, schema: Schema, weights: Floats | None = None
 ) -> Iterator[tuple[Encoded, Labels | None]]:
     """Yield the features ``x`` in chunks, scaled as the model expects, with their labels ``y``."""
     for start in range(0, len(x), CHUNK_ROWS):
         rows = slice(start, start + CHUNK_ROWS)
-        yield Encoded(scale_rows(x[rows], schema, start)), None if y is None else y[rows]
+        part = None if weights is None else weights[rows]
+        yield (
+            Encoded(scale_rows(x[rows], schema, start), None, part),
+            None if y is None else y[rows],
+        )
 
 
 def scale_rows(raw: npt.NDArray[Any], schema: Schema, first_row: int = 0) -> Floats:

@@ -1,10 +1,10 @@
 """A block of examples, and its file format.
 
 A block is a safetensors file (https://github.com/huggingface/safetensors#format) with the tensors
-``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features. Ids are
-dictionary-encoded: ``ids`` lists the block's distinct ids, so that the distinct ids of a minibatch can
-be found without sorting or hashing. ``values`` is absent if all values are 1. A block of training text
-has only ``text``.
+``dense`` and ``labels``, and ``indptr``, ``indices`` and ``values`` if it has sparse features, and
+``weights`` if it has sample weights. Ids are dictionary-encoded: ``ids`` lists the block's distinct
+ids, so that the distinct ids of a minibatch can be found without sorting or hashing. ``values`` is
+absent if all values are 1. A block of training text has only ``text``.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ class Block:
         """The stored size of the rows in bytes. The sizes of a block's parts add up to its own size."""
         sparse = self.x.sparse
         entries = 0 if sparse is None else len(sparse) + len(sparse.values)
-        return self.x.dense.nbytes + self.y.nbytes + 8 * entries
+        weights = 0 if self.x.weights is None else self.x.weights.nbytes
+        return self.x.dense.nbytes + self.y.nbytes + 8 * entries + weights
 
     @staticmethod
     def concatenate(parts: Sequence[Block]) -> Block:
@@ -83,6 +84,8 @@ class Block:
     def tensors(self) -> Tensors:
         """Return the tensors of the block's file."""
         tensors = {"dense": self.x.dense, "labels": self.y}
+        if self.x.weights is not None:
+            tensors["weights"] = self.x.weights
         if (sparse := self.x.sparse) is not None:
             tensors["indptr"] = sparse.indptr.astype(np.int64, copy=False)
             if sparse.width is None:
@@ -105,7 +108,9 @@ class Block:
             indices, width = tensors["indices"], manifest.sparse_width if ids is None else len(ids)
             values = tensors.get("values", np.broadcast_to(np.float32(1), indices.shape))
             sparse = Sparse(tensors["indptr"], indices, values, width)
-        return Block(Encoded(tensors["dense"], sparse), tensors["labels"], ids)
+        return Block(
+            Encoded(tensors["dense"], sparse, tensors.get("weights")), tensors["labels"], ids
+        )
 
 
 def _dictionary_encode(ids: npt.NDArray[Any]) -> tuple[npt.NDArray[np.int64], npt.NDArray[Any]]:

@@ -54,10 +54,13 @@ class SplitInfo(_Record):
     Attributes:
         blocks: Its blocks, in the order of their rows.
         class_counts: The number of rows of each class; empty in a regression.
+        weights: The sum of the sample weights of each class, or of all rows if a row has no single
+            class. It is empty if the split has no sample weights.
     """
 
     blocks: tuple[BlockInfo, ...] = ()
     class_counts: tuple[int, ...] = ()
+    weights: tuple[float, ...] = ()
 
 
 class TargetSummary(_Record):
@@ -100,6 +103,11 @@ class Manifest(_Record):
     def blocks(self) -> list[BlockInfo]:
         """The descriptions of the dataset's blocks (its files of rows), for all splits together."""
         return [block for split in SPLITS for block in self.splits[split].blocks]
+
+    @property
+    def weighted(self) -> bool:
+        """True if any split has sample weights."""
+        return any(split.weights for split in self.splits.values())
 
     def to_bytes(self) -> bytes:
         """Return the manifest as JSON."""

@@ -120,6 +120,8 @@ class _Run:
         self.rows = self._left = len(rows)
         self._dense = _Stack(path.with_suffix(".dense"), rows.x.dense)
         self._labels = _Stack(path.with_suffix(".labels"), rows.y)
+        weights = rows.x.weights
+        self._weights = [] if weights is None else [_Stack(path.with_suffix(".weights"), weights)]
         self._sparse: list[_Stack] = []
         if (sparse := rows.x.sparse) is not None:
             self._width = sparse.width
@@ -129,6 +131,8 @@ class _Run:
             piece = rows[indices]
             self._dense.push(piece.x.dense)
             self._labels.push(piece.y)
+            if piece.x.weights is not None:
+                self._weights[0].push(piece.x.weights)
             if (sparse := piece.x.sparse) is not None:
                 arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
                 for stack, array in zip(self._sparse, arrays, strict=True):
@@ -151,7 +155,9 @@ class _Run:
             columns = _Stack.pop(indices, entries)
             sparse = Sparse(indptr, columns, _Stack.pop(values, entries), runs[0]._width)
         dense = _Stack.pop([run._dense for run in runs], counts)
-        return Block(Encoded(dense, sparse), _Stack.pop([run._labels for run in runs], counts))
+        stacks = [stack for run in runs for stack in run._weights]
+        x = Encoded(dense, sparse, _Stack.pop(stacks, counts) if stacks else None)
+        return Block(x, _Stack.pop([run._labels for run in runs], counts))
 
 
 class _Stack:

@@ -14,7 +14,7 @@ from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.builtin.data.encoded import Features, IdBatch, Labels
-from paramserver.base import Floats
+from paramserver.base import Doubles, Floats
 
 READ_AHEAD = 2
 """The number of blocks to prefetch when rows are read in order."""
@@ -25,9 +25,14 @@ class Split:
 
     Reading raises `DataError` if a block is missing or damaged and cannot be fetched.
 
+    If the dataset has sample weights, the methods that copy rows write them to ``w`` [rows]. They are
+    scaled to a mean of 1 over the whole split, and not over a minibatch. A sum over any division of
+    the rows among workers, divided by the number of rows, is therefore the weighted mean.
+
     Attributes:
         blocks: Its blocks.
         scale: The factor that is applied to the stored dense features.
+        weighted: True if its rows have sample weights.
     """
 
     def __init__(self, store: BlockStore, name: SplitName) -> None:
@@ -38,6 +43,8 @@ class Split:
         self.scale = 1.0 if self._manifest.dtype == "float32" else self._schema.transform.scale
         self._starts = [0, *itertools.accumulate(block.rows for block in self.blocks)]
         self._recent: tuple[int, Block | None] = 0, None
+        self.weighted, self._writes_weights = bool(self._info.weights), self._manifest.weighted
+        self._mean_weight = np.float64(sum(self._info.weights) / max(len(self), 1))
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -46,11 +53,22 @@ class Split:
         """Return the number of rows of each class, without reading them."""
         return np.array(self._info.class_counts, np.int64)
 
+    def class_totals(self) -> Doubles:
+        """Return each class's sum of sample weights, or its number of rows if there are none."""
+        return np.array(self._info.weights or self._info.class_counts, np.float64)
+
+    def weights(self) -> Floats:
+        """Read all sample weights into memory, as they were given. The split must have some."""
+        parts = (rows.x.weights for rows in self._range(0, len(self)))
+        return np.concatenate([part for part in parts if part is not None])
+
     def buffers(self, rows: int) -> tuple[Floats, Labels]:
         """Allocate zeroed arrays for the features and labels of ``rows`` examples."""
         return np.zeros((rows, self._schema.features), np.float32), self._label_buffer(rows)
 
-    def read(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
+    def read(
+        self, start: int, stop: int, x: Floats, y: npt.NDArray[Any], w: Floats | None = None
+    ) -> IdBatch | None:
         """Copy the preprocessed rows ``[start, stop)`` into ``x``, and their labels into ``y``.
 
         Returns:
@@ -58,10 +76,14 @@ class Split:
         """
         if not 0 <= start <= stop <= len(self):
             raise IndexError(f"rows {start} to {stop} are not in a split of {len(self)}")
-        return self._decode_all(self._range(start, stop), x, y)
+        return self._decode_all(self._range(start, stop), x, y, w)
 
     def gather(
-        self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]
+        self,
+        indices: npt.NDArray[np.int64],
+        x: Floats,
+        y: npt.NDArray[Any],
+        w: Floats | None = None,
     ) -> IdBatch | None:
         """Copy the preprocessed rows ``indices`` into ``x``, and their labels into ``y``.
 
@@ -72,34 +94,38 @@ class Split:
             IndexError: An index is out of range.
         """
         if not len(indices):
-            return self._decode_all([], x, y)
+            return self._decode_all([], x, y, w)
         first, block = self._recent
         if block is not None:  # consecutive minibatches mostly come from one block
             local = np.subtract(indices, first, dtype=np.int64)
             unsigned = local.view(np.uint64)  # negative indices become huge
             if unsigned[unsigned.argmax()] < len(block):
-                return self._decode(block[local], x, y)
+                return self._decode(block[local], x, y, w)
         low, high = int(indices.min()), int(indices.max())
         if low < 0 or high >= len(self):
             raise IndexError(f"row {low if low < 0 else high} is not in a split of {len(self)}")
         number = bisect.bisect_right(self._starts, low) - 1
         if high < self._starts[number + 1]:
             first, block = self._recent = self._starts[number], self._block(number)
-            return self._decode(block[indices - first], x, y)
+            return self._decode(block[indices - first], x, y, w)
         numbers = np.searchsorted(self._starts, indices, side="right") - 1
         if self._schema.ids is not None and len(cuts := np.flatnonzero(np.diff(numbers)) + 1) == 1:
             # The end of one block and the start of the next need no reordering, which costs more.
             halves = zip(numbers[[0, -1]].tolist(), np.split(indices, cuts), strict=True)
-            return self._decode_all((self._block(n)[i - self._starts[n]] for n, i in halves), x, y)
+            return self._decode_all(
+                (self._block(n)[i - self._starts[n]] for n, i in halves), x, y, w
+            )
         order = np.argsort(numbers, kind="stable")
         parts = []
         for positions in np.split(order, np.flatnonzero(np.diff(numbers[order])) + 1):
             number = int(numbers[positions[0]])
             parts.append(self._block(number)[indices[positions] - self._starts[number]])
         inverse = np.argsort(order)
-        if (ids := self._decode_all(parts, x, y) if self._schema.ids else None) is None:
-            return self._decode(Block.concatenate(parts)[inverse], x, y)
+        if (ids := self._decode_all(parts, x, y, w) if self._schema.ids else None) is None:
+            return self._decode(Block.concatenate(parts)[inverse], x, y, w)
         x[...], y[...] = x[inverse], y[inverse]
+        if w is not None:
+            w[...] = w[inverse]
         return ids[inverse]
 
     def features(self, stop: int | None = None) -> Features:
@@ -144,15 +170,23 @@ class Split:
             yield self._block(number)[start - first : end - first]
             start = end
 
-    def _decode(self, rows: Block, x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
+    def _decode(
+        self, rows: Block, x: Floats, y: npt.NDArray[Any], w: Floats | None
+    ) -> IdBatch | None:
+        if self._writes_weights and w is not None:
+            w[...] = 1 if rows.x.weights is None else rows.x.weights / self._mean_weight
         self._decode_labels(rows, rows.features(self._schema.transform, x), y)
         return rows.id_batch()
 
-    def _decode_all(self, parts: Iterable[Block], x: Floats, y: npt.NDArray[Any]) -> IdBatch | None:
+    def _decode_all(
+        self, parts: Iterable[Block], x: Floats, y: npt.NDArray[Any], w: Floats | None
+    ) -> IdBatch | None:
         done, batches = 0, []
         for rows in parts:
             span = slice(done, done := done + len(rows))
-            if (ids := self._decode(rows, x[span], y[span])) is not None:
+            if (
+                ids := self._decode(rows, x[span], y[span], w if w is None else w[span])
+            ) is not None:
                 batches.append(ids)
         return None if self._schema.ids is None else IdBatch.concatenate(batches)
 

@@ -10,25 +10,28 @@ import numpy.typing as npt
 
 from nodes.builtin.data.blocks.manifest import TargetSummary
 from nodes.builtin.data.pipeline.scaling import TargetScale
-from paramserver.base import Doubles
+from paramserver.base import Doubles, Floats
 
 
 @dataclass(frozen=True, eq=False)
 class Moments:
-    """The count, and each column's mean, variance, minimum and maximum, of some rows."""
+    """The count (or total weight) of some rows, and each column's mean, variance and range."""
 
-    count: int
+    count: float
     mean: Doubles
     variance: Doubles
     low: Doubles
     high: Doubles
 
     @staticmethod
-    def of(values: npt.NDArray[Any]) -> Moments:
-        """Return the moments of values [rows, columns]."""
-        mean, variance = values.mean(axis=0, dtype=np.float64), values.var(axis=0, dtype=np.float64)
+    def of(values: npt.NDArray[Any], weights: Floats | None = None) -> Moments:
+        """Return the moments of values [rows, columns], with optional sample weights [rows]."""
+        wide = values.astype(np.float64, copy=False)
+        mean = np.average(wide, 0, weights)
+        variance = np.average(np.square(wide - mean), 0, weights)
+        count = len(values) if weights is None else float(weights.sum(dtype=np.float64))
         low, high = values.min(axis=0), values.max(axis=0)
-        return Moments(len(values), mean, variance, low.astype(np.float64), high.astype(np.float64))
+        return Moments(count, mean, variance, low.astype(np.float64), high.astype(np.float64))
 
     def merge(self, other: Moments) -> Moments:
         """Return the moments of both sets of rows (Chan, Golub and LeVeque 1979)."""

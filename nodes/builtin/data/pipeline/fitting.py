@@ -38,12 +38,21 @@ from nodes.builtin.data.pipeline.operations import (
     text,
 )
 from nodes.builtin.data.pipeline.operations.interface import Operation
-from nodes.builtin.data.pipeline.values import FEATURE_KINDS, Kind, Strings, Value, ValueCounts
+from nodes.builtin.data.pipeline.values import (
+    FEATURE_KINDS,
+    Ints,
+    Kind,
+    Strings,
+    Value,
+    ValueCounts,
+)
 from nodes.errors import DataError
-from paramserver.base import did_you_mean, join_first
+from paramserver.base import Floats, did_you_mean, join_first
 
 ID_SAMPLE_ROWS = 1000
 """The number of rows from which a sparse model's default steps for a column of strings are chosen."""
+MAX_REPEATED_ROWS = 200_000
+"""The largest sum of whole sample weights up to which `_count_repeats` takes them as they are."""
 
 FITTERS: dict[StepType, type[Operation]] = {
     step: operation
@@ -76,6 +85,7 @@ def fit_pipeline(
     scaling: Scaling = True,
     formats: Mapping[str, inference.InferredType] | None = None,
     sparse: bool | None = False,
+    weights: Floats | None = None,
 ) -> FittedPipeline:
     """Fit a pipeline. The same arguments always give the same result.
 
@@ -91,11 +101,13 @@ def fit_pipeline(
             ``sample``.
         sparse: True to make ids for a sparse model. An `ids` step implies True. If None, the choice is
             made from the data.
+        weights: The positive sample weights of ``sample``. The steps for numbers and dates are fitted
+            to rows that are repeated accordingly. Types and vocabularies count each row once.
 
     Raises:
         DataError: A step matches no column, or a column of the wrong type, or no usable column remains.
     """
-    fitter = _Fitter(sample, formats or {})
+    fitter = _Fitter(sample, formats or {}, None if weights is None else _count_repeats(weights))
     stages = []
     with np.errstate(all="ignore"):
         for index, step in enumerate(steps):
@@ -135,6 +147,17 @@ def fit_pipeline(
         raise DataError(f"data.pipeline: {error.errors()[0]['msg']}") from None
 
 
+def _count_repeats(weights: Floats) -> Ints:
+    """Return how often to repeat each row so that the statistics of the rows are weighted.
+
+    Small whole numbers are exact. Other weights are rounded up to multiples of their mean, which at
+    most doubles the number of rows, and loses none.
+    """
+    total = weights.sum(dtype=np.float64)
+    exact = total <= min(MAX_REPEATED_ROWS, 10 * len(weights)) and not (weights % 1).any()
+    return np.ceil(weights if exact else weights / (total / len(weights))).astype(np.int64)
+
+
 class _Fitter:
     """Fits one step at a time, and keeps the sample's columns as the steps so far have left them.
 
@@ -142,8 +165,10 @@ class _Fitter:
     and prediction needs no column that training left out.
     """
 
-    def __init__(self, sample: pa.Table, formats: Mapping[str, inference.InferredType]) -> None:
-        self._rows = len(sample)
+    def __init__(
+        self, sample: pa.Table, formats: Mapping[str, inference.InferredType], repeats: Ints | None
+    ) -> None:
+        self._rows, self._repeats = len(sample), repeats
         self._sample = {
             name: inference.with_numbers(sample[name], formats.get(name))
             for name in sample.column_names
@@ -206,7 +231,7 @@ class _Fitter:
             name = output
         if kind not in fitter.accepts:
             raise DataError(f"column {name!r} has the type {kind}, not {fitter.accepts[0]}")
-        operation = fitter.fit(step, self._values[name], name, output)
+        operation = fitter.fit(step, self._weighted(name), name, output)
         try:
             outputs = advance(self.schema, operation)
             for result in outputs:
@@ -265,6 +290,8 @@ class _Fitter:
         if self.left_out:
             basis = f", judging by {self._rows:,} rows" if rows > self._rows else ""
             self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")
+        if self._repeats is not None:
+            rows = rows * int(self._repeats.sum()) // self._rows
         while kinds := [c.kind for c in self.schema.values() if c.kind not in FEATURE_KINDS]:
             defaults = Defaults(
                 rows, kinds.count("number"), kinds.count("category"), scaling, sparse
@@ -277,7 +304,7 @@ class _Fitter:
                         # Ids need no fitting, and the tokens of all rows would take gigabytes.
                         stride = len(value.codes) // ID_SAMPLE_ROWS + 1
                         self._values[name] = Strings(value.codes[::stride], value.dictionary)
-                    for step in defaults.steps(name, column, self._values[name]):
+                    for step in defaults.steps(name, column, self._weighted(name)):
                         self.add(step, name)
         for name, column in list(self.schema.items()):
             last = column.steps[-1]
@@ -294,6 +321,13 @@ class _Fitter:
                     f"column {name!r} has features for only its {last.width:,} most frequent "
                     "indices: a sparse model (data.sparse) would read all"
                 )
+
+    def _weighted(self, name: str) -> Value:
+        """Return a column's values, with the rows repeated by their weights if they are numbers."""
+        value = self._values[name]
+        if self._repeats is None or not isinstance(value, np.ndarray) or value.ndim != 1:
+            return value
+        return np.repeat(np.asarray(value, np.float64), self._repeats)
 
     def _read(self, source: Input) -> None:
         del self._unread[source.name]

@@ -71,7 +71,12 @@ class Transform:
 
     @classmethod
     def fit(
-        cls, x: RawFeatures, *, standardize: Standardize = True, constant_factor: float = 1.0
+        cls,
+        x: RawFeatures,
+        *,
+        standardize: Standardize = True,
+        constant_factor: float = 1.0,
+        weights: Floats | None = None,
     ) -> Transform:
         """Fit a transform to the training features, ignoring NaN.
 
@@ -81,6 +86,7 @@ class Transform:
                 maps constant features to 0.
             constant_factor: The factor for features that are constant in ``x``. With 0, such a feature
                 is always 0, so a different value in later data cannot reach its untrained weights.
+            weights: Sample weights [rows] for the mean and the variance; ``x`` must then have no NaN.
         """
         if not standardize:
             return cls()
@@ -93,8 +99,9 @@ class Transform:
         low, high, count = np.nan_to_num(low), np.nan_to_num(high), np.maximum(count, 1.0)
         center, spread = low, high - low
         if standardize != "min_max":
-            center = _sum_rows(x, 0.0, 1) / count
-            spread = np.sqrt(_sum_rows(x, center, 2) / count)
+            total = count if weights is None else weights.sum(dtype=np.float64)
+            center = _sum_rows(x, 0.0, 1, weights) / total
+            spread = np.sqrt(_sum_rows(x, center, 2, weights) / total)
         epsilon = float(np.finfo(x.dtype if x.dtype.kind == "f" else np.float64).eps)
         tolerance = CONSTANT_TOLERANCE_EPS * (epsilon * np.maximum(np.abs(low), np.abs(high)))
         constant = high - low <= np.maximum(tolerance, MIN_RANGE)
@@ -161,14 +168,18 @@ class TargetScale:
         return original
 
 
-def _sum_rows(x: RawFeatures, center: Doubles | float, power: int) -> Doubles:
-    """Sum ``(x - center) ** power`` over the rows, ignoring NaN.
+def _sum_rows(
+    x: RawFeatures, center: Doubles | float, power: int, weights: Floats | None
+) -> Doubles:
+    """Sum ``weights * (x - center) ** power`` over the rows, ignoring NaN.
 
     The rows are added in their order, so that the result does not depend on the size of the chunks.
     """
     total: Doubles = np.zeros(x.shape[1])
-    for _, block in chunks(x):
+    for start, block in chunks(x):
         values = np.subtract(block, center, dtype=np.float64, order="C") ** power
+        if weights is not None:
+            values *= weights[start : start + len(block), None]
         values[np.isnan(block)] = 0.0
         values[0] += total
         total = values.sum(axis=0)

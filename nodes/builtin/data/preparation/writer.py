@@ -36,7 +36,7 @@ from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
 from nodes.run import Progress
-from paramserver.base import content_hash
+from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver_kernels.device.cache import write_atomic
 
@@ -53,12 +53,14 @@ class _Written(NamedTuple):
     """The description of a training block that has been written, with statistics of its rows.
 
     ``low`` and ``high`` bound its features, and ``moments`` summarizes its regression targets.
+    ``weights`` is its part of `SplitInfo.weights`.
     """
 
     info: BlockInfo
     low: float
     high: float
     moments: Moments | None
+    weights: list[Doubles]
 
 
 class BlockWriter:
@@ -103,6 +105,7 @@ class BlockWriter:
         self._classes = schema.outputs if schema.task == "classification" else 0
         self._counts = {split: np.zeros(self._classes, np.int64) for split in SPLITS}
         self._blocks: dict[SplitName, list[BlockInfo]] = {split: [] for split in SPLITS}
+        self._weights: dict[SplitName, list[Doubles]] = {split: [] for split in SPLITS}
         self._held_out = {split: RowBuffer(BLOCK_BYTES) for split in SPLITS[1:]}
         self._layout: tuple[Any, int] | None = None
         self._windows: int | None = None
@@ -131,7 +134,8 @@ class BlockWriter:
 
         Args:
             split: One split for all rows, or the split of each row as returned by `Splitter.assign`.
-            x: The features; their type and their widths are the same in every call.
+            x: The features; their type and their widths are the same in every call. Either all rows
+                of a split have sample weights, which are positive, or none has.
             y: Class indices [rows], or regression targets [rows, outputs] in their original units.
         """
         y = y.astype(LABEL_TYPES[self._schema.task], copy=False)
@@ -221,8 +225,10 @@ class BlockWriter:
         if not len(rows):
             return
         if self._config.shift_augmentation in ("all", split):
-            shifted = Encoded(with_shifts(rows.x.dense, self._schema.shape))
-            rows = Block(shifted, np.concatenate([rows.y] * (1 + len(OFFSETS))))
+            copies, given = 1 + len(OFFSETS), rows.x.weights
+            weights = None if given is None else np.tile(given, copies)
+            shifted = Encoded(with_shifts(rows.x.dense, self._schema.shape), None, weights)
+            rows = Block(shifted, np.concatenate([rows.y] * copies))
         if self._classes:
             self._counts[split] += np.bincount(rows.y.reshape(-1), minlength=self._classes)
         self._room.add(rows.nbytes)
@@ -242,6 +248,14 @@ class BlockWriter:
         for block in blocks:
             self._feature_range(block)
             self._blocks[split].append(self._write(block.tensors(), len(block)))
+            self._weights[split] += self._sum_weights(block)
+
+    def _sum_weights(self, block: Block) -> list[Doubles]:
+        """Return a list with the block's part of `SplitInfo.weights`, or an empty list."""
+        if block.x.weights is None:
+            return []
+        classes = block.y if self._classes else np.zeros(len(block), np.intp)
+        return [np.bincount(classes, block.x.weights, self._classes).astype(np.float64)]
 
     def _write_training_rows(self) -> tuple[tuple[float, float], Moments | None]:
         """Shuffle the training rows and write them to block files.
@@ -255,6 +269,7 @@ class BlockWriter:
         with Progress(f"shuffling {self._name}", self._scatter.rows) as progress:
             for block in self._training_blocks():
                 self._blocks["train"].append(block.info)
+                self._weights["train"] += block.weights
                 low, high = min(low, block.low), max(high, block.high)
                 if block.moments is not None:
                     moments = moments.merge(block.moments) if moments else block.moments
@@ -278,10 +293,11 @@ class BlockWriter:
         block, moments = group[rows], None
         low, high = self._feature_range(block)
         if self._config.reconstruct:
-            moments = Moments.of(block.features(self._schema.transform))
+            moments = Moments.of(block.features(self._schema.transform), block.x.weights)
         elif not self._classes:
-            moments = Moments.of(block.y)
-        return _Written(self._write(block.tensors(), len(block)), low, high, moments)
+            moments = Moments.of(block.y, block.x.weights)
+        info = self._write(block.tensors(), len(block))
+        return _Written(info, low, high, moments, self._sum_weights(block))
 
     def _feature_range(self, block: Block) -> tuple[float, float]:
         """Return the range of a block's features; raise DataError if any value is not finite."""
@@ -312,6 +328,7 @@ class BlockWriter:
                 split: SplitInfo(
                     blocks=tuple(self._blocks[split]),
                     class_counts=() if reconstruct else tuple(self._counts[split].tolist()),
+                    weights=tuple(map(sum, zip(*self._weights[split], strict=True))),
                 )
                 for split in SPLITS
             },
@@ -327,9 +344,9 @@ class BlockWriter:
 def _stored(x: Encoded) -> Encoded:
     """Cast the sparse part of ``x`` to the dtypes of a block file, or omit it if its width is 0."""
     if x.sparse is None or x.sparse.width == 0:
-        return Encoded(x.dense)
+        return replace(x, sparse=None)
     indices: npt.NDArray[Any] = x.sparse.indices.astype(
         "i4" if x.sparse.width else "i8", copy=False
     )
     values = x.sparse.values.astype(np.float32, copy=False)
-    return Encoded(x.dense, Sparse(x.sparse.indptr, indices, values, x.sparse.width))
+    return replace(x, sparse=Sparse(x.sparse.indptr, indices, values, x.sparse.width))

@@ -28,7 +28,13 @@ from nodes.builtin.data.pretrained import SCALING_KEYS, Pretrained
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.image_paths import first_step
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
-from nodes.builtin.data.tabular.selection import find_inputs, find_labels, has_names, list_names
+from nodes.builtin.data.tabular.selection import (
+    find_inputs,
+    find_labels,
+    has_names,
+    list_names,
+    match_weights,
+)
 from nodes.errors import DataError
 
 Chain = tuple[Input, list[Operation]]
@@ -39,6 +45,7 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     """Check that new data has the columns of a model, and return ``config`` adapted to that data.
 
     The data need not have the columns that were dropped, and label columns keep the model's order.
+    If it has the model's column of sample weights, they apply again.
     A model with named inputs, such as an imported one, gets the columns of those names.
 
     Raises:
@@ -66,7 +73,10 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     drop = tuple(name for name in config.drop if isinstance(name, int) or name not in optional)
     reordered = known.named and set(find_labels(source, config.label)) == set(known.labels)
     label = known.labels if reordered and len(known.labels) > 1 else config.label
-    return config.model_copy(update={"drop": drop, "label": label})
+    weights = config.sample_weight
+    if weights is None and (found := match_weights(source, known)) is not None:
+        weights = found if source.named else int(found)
+    return config.model_copy(update={"drop": drop, "label": label, "sample_weight": weights})
 
 
 def inherit_pipeline(

@@ -28,7 +28,7 @@ from nodes.builtin.data.readers.tabular.streams import unify_stream
 from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
-from paramserver.base import pluralize
+from paramserver.base import Floats, pluralize
 
 SPARSE_CHUNK_ROWS = 1 << 16
 """The rows per chunk of a converted sparse matrix.
@@ -54,7 +54,7 @@ def rows_to_columns(rows: Any, known: TabularSchema) -> dict[str, object]:
     if not isinstance(rows, list | tuple):
         rows = np.asarray(rows)
     used = list(known.columns)
-    names = [name for name in known.names if name not in known.labels]
+    names = known.layout
     expected = pluralize(len(names), "value") + (f": {list_names(names)}" if known.named else "")
     kinds = (list, tuple, np.ndarray)
     if isinstance(rows, np.ndarray) and rows.ndim == len(names) == 1:
@@ -175,7 +175,9 @@ def with_labels(x: object, y: Any, names: tuple[str, ...] = ()) -> tuple[pa.Tabl
     return frame, names
 
 
-def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
+def write_frames(
+    data: Any, paths: Sequence[Path], weights: Floats | None = None
+) -> dict[str, object]:
     """Write data frames to new Parquet files, so that a run can be resumed and evaluated.
 
     Args:
@@ -183,6 +185,7 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
             ``(x, y, x_test, y_test)`` with data frames or sparse matrices as the features. A stream
             is never held in memory.
         paths: The files to create, for the training rows and for any test rows.
+        weights: The sample weights of the rows of ``x``.
 
     Returns:
         The recipe values that load the files, by dotted key.
@@ -201,6 +204,14 @@ def write_frames(data: Any, paths: Sequence[Path]) -> dict[str, object]:
         files = [[to_arrow(data)]]
     else:
         frame, label = with_labels(*data[:2])
+        if weights is not None:
+            column = "sample_weight"
+            while column in frame.column_names:
+                column += "_"
+            frame, keys["data.sample_weight"] = (
+                frame.append_column(column, pa.array(weights)),
+                column,
+            )
         files = [[frame], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[frame]]
         keys["data.label"] = list(label) if len(label) > 1 else label[0]
     for key, frames, path in zip(("data.path", "data.test_path"), files, paths, strict=False):

@@ -22,9 +22,14 @@ from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
-from nodes.builtin.data.tabular.selection import find_inputs, has_names, match_columns
+from nodes.builtin.data.tabular.selection import (
+    find_inputs,
+    has_names,
+    match_columns,
+    match_weights,
+)
 from nodes.errors import DataError
-from paramserver.base import Doubles, pluralize
+from paramserver.base import Doubles, echo, pluralize
 
 
 @lru_cache(maxsize=8)
@@ -95,6 +100,9 @@ def read_as_trained(
         name = f" {absent[0]!r}" if any(absent) and known.named and options.label is None else ""
         raise DataError(f"{source.name}: has no label column{name}, which evaluation requires")
     labels = found if options.labeled else ()
+    weights = match_weights(source, known) if labels else None
+    if labels and known.sample_weight is not None and weights is None:
+        echo(f"{source.name}: has no sample weights, so all rows count equally")
     if schema.tabular is None:  # errors then show the names that the data has
         inputs, trained_names = (
             [Input(name=n, kind="number") for n in names if n not in widths],
@@ -121,13 +129,14 @@ def read_as_trained(
                 if options.observe is not None:
                     options.observe(renamed)
                 valid, x = reader.encode(replace(chunk, batch=renamed), encode)
-                yield x, None if y is None else y[valid]
+                yield reader.weigh(x, chunk, valid), None if y is None else y[valid]
         reader.finish()
 
-    with source.parse([*names, *labels], text=text, exact=exact) as data:
+    with source.parse([*names, *labels, *filter(None, [weights])], text=text, exact=exact) as data:
         target = None
         if labels:
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
+            target = replace(target, weights=weights)
             if (count := target.outputs) != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
         reader = RowReader(data, names, inputs, target, options.config, counts=options.counts)

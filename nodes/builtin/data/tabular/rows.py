@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -13,7 +13,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from nodes.builtin.data.config import DataConfig, Task
-from nodes.builtin.data.encoded import Encoded, Labels, Mask
+from nodes.builtin.data.encoded import Encoded, Labels, Mask, invalid_weights
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.inputs import Input
@@ -23,7 +23,7 @@ from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.builtin.data.tabular.split_column import SplitColumn
 from nodes.errors import DataError
-from paramserver.base import echo, pluralize
+from paramserver.base import Floats, echo, pluralize
 
 CHUNK_BYTES = 4 << 20
 """The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""
@@ -44,12 +44,14 @@ class Target:
         task: What the labels mean.
         encoder: The classes, if the labels name them. None if the labels are numbers.
         outputs: The number of classes or regression targets.
+        weights: The column of sample weights, if there is one.
     """
 
     names: tuple[str, ...]
     task: Task
     encoder: LabelEncoder | None
     outputs: int
+    weights: str | None = None
 
     @staticmethod
     def of(
@@ -80,6 +82,20 @@ class Target:
             return Target(names, task, encoder, len(encoder.names))
         counts = [labels.count_targets(data, name) for name in names]
         return Target(names, task, None, len(names) if several else counts[0])
+
+    def read_weights(self, batch: pa.RecordBatch) -> Floats | None:
+        """Return a batch's sample weights, if it has any; raise `CellError` for invalid ones."""
+        if self.weights is None:
+            return None
+        values = np.asarray(
+            Input(name=self.weights, kind="number").read(batch[self.weights], ValueCounts())
+        )
+        if len(bad := np.flatnonzero(invalid_weights(values))):
+            found = "is missing" if np.isnan(values[bad[0]]) else f"is {values[bad[0]]:g}"
+            raise CellError(
+                self.weights, bad, f"{found}, but a sample weight is a finite number of at least 0"
+            )
+        return values.astype(np.float32)
 
     def read(self, batch: pa.RecordBatch) -> Labels:
         """Convert a batch's labels to int32 class indices [rows] or to targets [rows, outputs]."""
@@ -182,6 +198,11 @@ class RowReader:
         assert self._target is not None
         return self._valid(chunk, self._target.read)
 
+    def weigh(self, x: Encoded, chunk: Chunk, valid: npt.NDArray[np.intp]) -> Encoded:
+        """Add any sample weights of ``chunk`` to ``x`` and ``valid``, the result of `encode`."""
+        weights = self._target.read_weights(chunk.batch) if self._target is not None else None
+        return x if weights is None else replace(x, weights=weights[valid])
+
     def encode(self, chunk: Chunk, encode: Encode) -> tuple[npt.NDArray[np.intp], Encoded]:
         """Convert a chunk of rows to features with the function ``encode``, skipping invalid rows.
 
@@ -217,6 +238,9 @@ class RowReader:
 
     def _complete(self, chunk: Chunk) -> Chunk:
         if (target := self._target) is not None:
+            chunk, weights = self._valid(chunk, target.read_weights)
+            if weights is not None:
+                chunk = self._leave_out(chunk, weights == 0, "without weight", "sample weight 0")
             for name in target.names:
                 mask = labels.missing_labels(chunk.batch[name], target.encoder)
                 chunk = self._require(chunk, mask, "label", name)

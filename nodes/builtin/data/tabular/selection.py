@@ -87,11 +87,34 @@ def find_split_column(data: TabularData, labels: Sequence[str], config: DataConf
     return None
 
 
+def find_weights(data: TabularData, labels: Sequence[str], config: DataConfig) -> str | None:
+    """Return the column that `data.sample_weight` names, if it is set.
+
+    Raises:
+        DataError: There is no such column, or it is a label.
+    """
+    if config.sample_weight is None:
+        return None
+    if (name := find_column(data, config.sample_weight, "data.sample_weight")) in labels:
+        raise DataError(
+            f"{data.name}: data.sample_weight is the label column {name!r}: set --label"
+        )
+    return name
+
+
+def match_weights(data: TabularData, known: TabularSchema) -> str | None:
+    """Return the data's column for a model's sample weights, if the data and the model have one."""
+    if (name := known.sample_weight) is None or (known.named and has_names(data)):
+        return name if name in data.names else None
+    return data.names[known.names.index(name)] if len(data.names) == len(known.names) else None
+
+
 def choose_features(
     data: TabularData, labels: Sequence[str], config: DataConfig, inherited: Sequence[str] = ()
 ) -> list[str]:
     """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the labels.
 
+    Sample weights are never a feature.
     The column of `data.split_by_group` is left out too, because what a model learns about one group
     does not apply to the held-out groups. It stays if the user names it, or if it is among
     ``inherited``, the columns of a model to fine-tune.
@@ -106,7 +129,7 @@ def choose_features(
     for label in labels:
         if label in dropped and not any(label.startswith(f"{column}.") for column in config.drop):
             raise DataError(f"{data.name}: data.drop includes the label column {label!r}")
-    dropped.update(labels)
+    dropped.update(labels, filter(None, [find_weights(data, labels, config)]))
     if config.split_by_group is not None and config.columns is None:
         named = {*inherited, *(name for step in config.pipeline for name in step.columns or ())}
         dropped |= {find_column(data, config.split_by_group, "data.split_by_group")} - named
@@ -224,10 +247,12 @@ def _match_positions(
     data: TabularData, known: TabularSchema, label: LabelColumns | None
 ) -> tuple[list[str], tuple[str, ...]]:
     expected = list(known.columns)
-    layout = [name for name in known.names if name not in known.labels]
+    layout, weights = known.layout, match_weights(data, known)
+    # Unless the user names the label, a further column could be either the label or the weights.
+    extra = len(known.labels) + bool(weights or (known.sample_weight and label is None))
     if len(data.names) == len(expected) < len(layout):
         layout = expected
-    if len(data.names) not in (len(layout), len(layout) + len(known.labels)):
+    if len(data.names) not in (len(layout), len(layout) + extra):
         note = " (including those left out in training)" if len(layout) > len(expected) else ""
         listed = f": {list_names(layout)}" if known.named else ""
         optional = (
@@ -237,7 +262,7 @@ def _match_positions(
         )
         raise DataError(
             f"{data.name}: has {pluralize(len(data.names), 'column')}, but the model expects "
-            f"{len(layout)}{note}, plus {optional}{listed}"
+            f"{len(layout)}{note}, plus {optional}{' with the weights' * (extra > n)}{listed}"
         )
     found: tuple[str, ...] = ()
     if len(data.names) > len(layout):
@@ -249,7 +274,8 @@ def _match_positions(
             raise DataError(
                 f"{data.name}: the model has {pluralize(len(known.labels), 'label column')}"
             )
-    by_name = dict(zip(layout, (name for name in data.names if name not in found), strict=True))
+    rest = (name for name in data.names if name not in (*found, weights))
+    by_name = dict(zip(layout, rest, strict=True))
     matched = [by_name[name] for name in expected]
     if known.named:
         echo(f"{data.name}: no column names; assuming the training order ({list_names(layout)})")

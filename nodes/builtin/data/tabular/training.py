@@ -54,6 +54,7 @@ from nodes.builtin.data.tabular.selection import (
     describe_column,
     find_labels,
     find_split_column,
+    find_weights,
 )
 from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
 from nodes.builtin.data.tabular.split_leaks import (
@@ -63,7 +64,7 @@ from nodes.builtin.data.tabular.split_leaks import (
 )
 from nodes.errors import DataError
 from nodes.run import FIT_SAMPLE_STREAM, Progress, random_words
-from paramserver.base import Doubles, echo, suppress_echo
+from paramserver.base import Doubles, Floats, echo, suppress_echo
 
 SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""
@@ -89,11 +90,12 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             source = open_split(config, config.path, options)
             selected = inherit_columns(source, config, base) if base else config
             label_columns = find_labels(source, selected.label)
+            weights = find_weights(source, label_columns, selected)
             features = choose_features(
                 source, label_columns, selected, known.columns if known else ()
             )
             split_by = find_split_column(source, label_columns, config)
-            columns = dict.fromkeys([*features, split_by, *label_columns])
+            columns = dict.fromkeys([*features, split_by, weights, *label_columns])
             verbatim = verbatim_columns(config, features, base)
             text = text_columns([one for one in config.pipeline if one.to != "number"], features)
             if config.task == "classification":
@@ -102,7 +104,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             read = [column for column in columns if column is not None]
             data = stack.enter_context(source.parse(read, text=text, exact=verbatim))
             rows = _TrainingRows(
-                name, data, features, label_columns, split_by, verbatim, config, base
+                name, data, features, label_columns, weights, split_by, verbatim, config, base
             )
             if leak := rows.leak or _find_leak_in_dropped(source, read, label_columns, config):
                 echo(f"{data.name}: {leak}")
@@ -207,6 +209,7 @@ class _TrainingRows:
         data: The feature columns, any column to split by, and the label columns.
         features: The feature columns.
         label_columns: The label columns.
+        weights: The column of sample weights, or None.
         split_by: The result of `find_split_column`.
         verbatim: The result of `verbatim_columns`.
         config: A recipe's `data` section.
@@ -219,6 +222,7 @@ class _TrainingRows:
         data: ParsedRows,
         features: list[str],
         label_columns: tuple[str, ...],
+        weights: str | None,
         split_by: str | None,
         verbatim: list[str],
         config: DataConfig,
@@ -234,7 +238,7 @@ class _TrainingRows:
         self.leak = find_split_leak(sample, label_columns, self.formats, config)
         del sample  # the passes below need the memory
         classes = partial(_find_classes, data, label_columns[0], config, base)
-        self.target = Target.of(data, label_columns, config.task, classes)
+        self.target = replace(Target.of(data, label_columns, config.task, classes), weights=weights)
         self.stratified = config.task == "classification"
         self.counts = np.zeros(self.target.outputs if self.stratified else 1, np.int64)
         reader = self._reader()
@@ -266,7 +270,7 @@ class _TrainingRows:
         every row must be readable.
         """
         config, base, rows = self.config, self.base, self._splitter().sizes["train"]
-        sample = self._sample(rows)
+        sample, weights = self._sample(rows)
         sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
         # If bad rows may be skipped, a word that the training sample lacks is such a row, and does not
         # turn a column of numbers into categories.
@@ -281,6 +285,7 @@ class _TrainingRows:
             scaling=scaling,
             formats=formats,
             sparse=sparse,
+            weights=weights,
         )
         try:
             pipeline, notes = inherit_pipeline(base, config, sample, fit)
@@ -316,6 +321,7 @@ class _TrainingRows:
             from_query=config.sql is not None,
             changed=tuple(name for name in columns if name in changed),
             date_formats=tuple(source.date_formats.items()),
+            sample_weight=target.weights,
             images=pipeline.image_spans,
         )
         names = target.encoder.names if target.encoder is not None else ()
@@ -339,7 +345,7 @@ class _TrainingRows:
         with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)
-                writer.add(splits[valid], x, y[valid])
+                writer.add(splits[valid], reader.weigh(x, chunk, valid), y[valid])
                 progress.advance(len(chunk))
         reader.counts.counts.pop("rare", None)  # which is what the feature for them is trained on
         reader.finish()
@@ -355,8 +361,8 @@ class _TrainingRows:
         stored = source.first_values(self.target.names[0])
         return stored is not None and is_string(plain_array(stored).type)
 
-    def _sample(self, rows: int) -> pa.Table:
-        """Return a uniform sample of the ``rows`` training rows, or all of them if they are few."""
+    def _sample(self, rows: int) -> tuple[pa.Table, Floats | None]:
+        """Return a uniform sample of the ``rows`` training rows (or all), and any sample weights."""
         first = next(self.data.batches())
         # Numbers and dates count as 8 bytes, so that the sample is the same in every file format.
         parsed = {name for name, one in self.formats.items() if one.input.kind != "category"}
@@ -369,14 +375,17 @@ class _TrainingRows:
             bounds = np.arange(size + 1) * rows // size
             words = random_words(self.config.split_seed, FIT_SAMPLE_STREAM, 0, size)
             chosen = bounds[:-1] + words % np.diff(bounds)
-        batches, seen = [], 0
+        batches, weights, seen = [], [], 0
         for chunk, _, splits in self._assigned(self._reader()):
             training = np.flatnonzero(splits == TRAIN)
             start, stop = np.searchsorted(chosen, [seen, seen + len(training)])
             taken = training[chosen[start:stop] - seen]
             batches.append(chunk.batch.select(self.features).take(taken))
+            if (given := self.target.read_weights(chunk.batch)) is not None:
+                weights.append(given[taken])
             seen += len(training)
-        return pa.Table.from_batches(batches).combine_chunks()
+        sample = pa.Table.from_batches(batches).combine_chunks()
+        return sample, np.concatenate(weights) if weights else None
 
     def _assigned(
         self, reader: RowReader, dense_width: int = 1

@@ -133,6 +133,8 @@ class Pretraining:
         self.start_epochs: tuple[int, ...] = (0,)
         if pretrain.method is None:
             return
+        if dataset.train.weighted:
+            raise ModelError("pretrain.method: pretraining does not support sample weights")
         dense = _dense_layers(self.model)
         pretrained = _pretrained_layers(self.model, dense, unroll=pretrain.unroll)
         _check_layers(self.model, pretrained, dense if pretrain.unroll else pretrained)

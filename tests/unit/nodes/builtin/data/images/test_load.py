@@ -286,7 +286,7 @@ def test_corrupt_image_error_names_the_file(
 def read_inputs(path: Path, schema: Schema, *, labeled: bool = False, **keys: Any) -> list[Any]:
     options = InputOptions(DataConfig(source="digits", **keys), labeled=labeled)
     with open_inputs(path, schema, options) as inputs:
-        return [(x, y) for x, y, _ in inputs.batches]
+        return [(x, y) for x, y, *_ in inputs.batches]
 
 
 def test_prediction_images_match_the_training_format(pillow: Any, photos: Path) -> None:
