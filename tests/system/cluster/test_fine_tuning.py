@@ -193,5 +193,5 @@ def test_a_new_class_is_learned(tmp_path: Path, rng: np.random.Generator) -> Non
         x = np.eye(3)[y] * 5 + rng.normal(size=(300, 3))
         return write(tmp_path / name, {**dict(zip("abc", x.T.round(2), strict=True)), "y": y})
 
-    tuned = train(points("new.csv", 3), train(points("old.csv", 2), epochs=3), epochs=30)
+    tuned = train(points("new.csv", 3), train(points("old.csv", 2), epochs=3), epochs=12)
     assert paramserver.evaluate(tuned, device="numpy")["accuracy"] > 0.9  # type: ignore[operator]

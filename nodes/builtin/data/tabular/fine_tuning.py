@@ -24,7 +24,7 @@ from nodes.builtin.data.pipeline.operations.numbers import Impute, Scale
 from nodes.builtin.data.pipeline.operations.text import TfIdf
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import ValueCounts
-from nodes.builtin.data.pretrained import SCALING_KEYS, Pretrained
+from nodes.builtin.data.pretrained import COLUMN_KEYS, SCALING_KEYS, Pretrained
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.image_paths import first_step
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
@@ -36,6 +36,7 @@ from nodes.builtin.data.tabular.selection import (
     match_weights,
 )
 from nodes.errors import DataError
+from paramserver.base import echo
 
 Chain = tuple[Input, list[Operation]]
 """An input column, and the operations that derive from it."""
@@ -44,9 +45,9 @@ Chain = tuple[Input, list[Operation]]
 def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -> DataConfig:
     """Check that new data has the columns of a model, and return ``config`` adapted to that data.
 
-    The data need not have the columns that were dropped, and label columns keep the model's order.
-    If it has the model's column of sample weights, they apply again.
-    A model with named inputs, such as an imported one, gets the columns of those names.
+    The data need not have the columns that were dropped or split by. Label columns keep the model's
+    order. A model with named inputs, such as an imported one, gets the columns of those names.
+    If the data has the model's column of sample weights, they apply again.
 
     Raises:
         DataError: A column that the model reads is absent, and the user has not dropped it. Or a
@@ -76,7 +77,15 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     weights = config.sample_weight
     if weights is None and (found := match_weights(source, known)) is not None:
         weights = found if source.named else int(found)
-    return config.model_copy(update={"drop": drop, "label": label, "sample_weight": weights})
+    keys: dict[str, object] = {"drop": drop, "label": label, "sample_weight": weights}
+    for key in COLUMN_KEYS:  # the command line cannot unset an inherited key
+        name = getattr(config, key)
+        if isinstance(name, str) and name not in present and not base.changed(config, key):
+            echo(
+                f"{source.name}: has no column {name!r}, so data.{key} of model.weights is ignored"
+            )
+            keys[key] = None
+    return config.model_copy(update=keys)
 
 
 def inherit_pipeline(

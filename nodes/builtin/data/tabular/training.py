@@ -94,7 +94,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             features = choose_features(
                 source, label_columns, selected, known.columns if known else ()
             )
-            split_by = find_split_column(source, label_columns, config)
+            split_by = find_split_column(source, label_columns, selected)
             columns = dict.fromkeys([*features, split_by, weights, *label_columns])
             verbatim = verbatim_columns(config, features, base)
             text = text_columns([one for one in config.pipeline if one.to != "number"], features)

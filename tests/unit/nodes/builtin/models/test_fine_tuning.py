@@ -126,6 +126,17 @@ def test_columns_that_were_left_out_stay_out_until_the_user_selects_anew(tmp_pat
     assert (recipe.data.label, recipe.data.split_by_time) == ("state", "load")
 
 
+def test_new_data_may_lack_the_column_to_split_by(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    table = pumps(0, ["west", "east"], ["b", "c"])
+    base = build_model(tmp_path, csv_text({"pump": range(120), **table}), split_by_group="pump")
+    start(base, table)
+    assert "data.split_by_group of model.weights is ignored" in capsys.readouterr().err
+    with pytest.raises(DataError, match="no column named 'plant'"):
+        start(base, table, split_by_group="plant")
+
+
 def test_the_query_of_a_model_must_be_repeated(tmp_path: Path) -> None:
     table, sql = pumps(0, ["west"], ["b", "c"]), "SELECT 2 * heat AS heat, state FROM data"
     base = build_model(tmp_path, csv_text(table), sql=sql)
