@@ -168,7 +168,10 @@ def _pooling(kind: str, case: _Case) -> None:
 def _loss(loss: losses.Loss, case: _Case) -> None:
     arrays = MATRIX, LABELS if loss.labeled else PROBABILITIES, MATRIX, (2,)
     weights = case.array(PROBABILITIES[0]) if loss.labeled else None
-    case.call(loss, *arrays, losses.workspace(case.engine, ROWS), class_weights=weights)
+    call = partial(
+        loss, class_weights=weights, sample_weights=case.array(PROBABILITIES[:, 0].copy())
+    )
+    case.call(call, *arrays, losses.workspace(case.engine, ROWS))
 
 
 def _batch_norm(shape: tuple[int, ...], case: _Case) -> None:

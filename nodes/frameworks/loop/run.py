@@ -191,7 +191,7 @@ class Run(ABC):
         if accumulate < 1 or start < 0 or (accumulate > 1 and isinstance(data, range)):
             raise UserError("run.steps() needs start >= 0, and accumulate >= 1 with batches")
         steps = partial(self._steps, data, accumulate, start, until)
-        return Iterations(steps, lambda: max(-(-len(data) // accumulate) - start, 0))  # type: ignore[arg-type]
+        return Iterations(steps, lambda: max(-(-len(data) // accumulate) - start, 0))
 
     def split(self, batch: Any) -> Batch:
         """Return the `Batch` for examples that the script has drawn itself, the same in all workers.

@@ -364,7 +364,7 @@ def test_sparse_model_that_cannot_be_exported_exactly(
     export(tmp_path, out, data=[str(moved)])
 
     with open_inputs(moved, trained.schema, trained.input_options()) as inputs:
-        ((_, _, batch),) = inputs.batches
+        (batch,) = (one.ids for one in inputs.batches)
     assert batch is not None
     feed = {"ids": batch.ids[batch.indices][:, None], "values": batch.values[:, None]}
     (y, _) = run(trained, feed, preprocessing=False)
