@@ -5,9 +5,12 @@ import gc
 import numpy as np
 import pytest
 
+from paramserver_kernels.device.device import source
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.engine.operation import Operation, WorkGroup
 from paramserver_kernels.errors import KernelError
+from paramserver_kernels.opencl import operations
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.reference import matmul_conv as reference
@@ -68,6 +71,23 @@ def test_launch_is_padded_to_whole_work_groups(opencl: OpenCLEngine) -> None:
         assert (launch.grid, launch.group) == ((896,), (128,))
     replay()
     assert get(opencl, whole).tolist() == [1] * size + [0] * size
+
+
+def test_kernels_of_one_source_know_their_own_work_groups(
+    opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kernel = """
+    GROUP_KERNEL void NAME(__global int *out, ulong out_off, ulong items, int per_thread) {
+      if (get_global_id(0) < items) vstore3((int3)(GPU, GROUP_SIZE, GROUP_ITEMS), 0, out + out_off);
+    }"""
+    groups = {"narrow": WorkGroup(32, 1), "wide": WorkGroup(64, 16)}
+    text = source("common.cl") + "".join(kernel.replace("NAME", name) for name in groups)
+    monkeypatch.setattr(operations, "source", lambda *_: text)
+    out = opencl.empty((3,), np.int32)
+    for name, group in groups.items():
+        opencl.run(Operation(name, "groups.cl", 1, (), lambda _: None, group), (out,), items=1)
+        expected = [0, 1, 1] if opencl.info.type == "cpu" else [1, *group]
+        assert get(opencl, out).tolist() == expected
 
 
 def test_unrecordable_operations_are_rejected(engine: Engine) -> None:

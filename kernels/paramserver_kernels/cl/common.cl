@@ -15,6 +15,13 @@ typedef int16 unaligned_int16 __attribute__((aligned(4)));
 #define STORE16(p, v) (*(__global unaligned16 *)(p) = (v))
 #define STORE8(p, v) (*(__global unaligned8 *)(p) = (v))
 
+/* Whether the program is compiled for a GPU, or for any other device that is not a CPU. */
+#define GPU (LANES == 1)
+
+/* Declares a kernel whose work-items cooperate. The host defines GROUP_SIZE and GROUP_ITEMS from the
+ * operation's WorkGroup (engine/operation.py). Both are 1 on a CPU. */
+#define GROUP_KERNEL __kernel __attribute__((reqd_work_group_size(GROUP_SIZE, 1, 1)))
+
 /* Loop over this work-item's `per_thread` items; see engine/operation.py. */
 #define EACH_ITEM(item)                                                                            \
   for (ulong item = get_global_id(0) * (ulong)per_thread,                                          \

@@ -56,7 +56,8 @@ class Operation:
         reference: The NumPy implementation, called with the arrays and then the scalars. It computes
             in the arrays' dtype, so gradients can be checked by finite differences in float64.
         group: The kernel's work-groups on a GPU, where `per_thread` is 1. On a CPU, a work-group has
-            one work-item.
+            one work-item. The source is compiled once for each group of its operations, with the
+            macros GROUP_SIZE and GROUP_ITEMS, which are 1 on a CPU. The macro GPU tells the two apart.
     """
 
     name: str

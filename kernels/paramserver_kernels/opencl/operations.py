@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver_kernels.device.device import BufferRef, DeviceContext, source
+from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.operation import Operation, WorkGroup
@@ -25,7 +25,7 @@ class Operations:
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._cpu = device.info.type == "cpu"
-        self._programs: dict[str, object] = {}
+        self._programs: dict[tuple[str, WorkGroup], object] = {}
         self._kernels: dict[str, Kernel] = {}
 
     def run(
@@ -52,18 +52,19 @@ class Operations:
 
     def _prepare(self, operation: Operation) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
-        device = self._device
-        text = source("common.cl", operation.source)
+        device, group = self._device, self._group(operation, 1)
+        macros = define({"GROUP_SIZE": group.size, "GROUP_ITEMS": group.items})
+        text = macros + source("common.cl", operation.source)
         with device.build_lock([text, operation.name]):
-            program = self._programs.get(operation.source)
+            program = self._programs.get((operation.source, group))
             if program is None:
-                program = self._programs[operation.source] = device.build(text, {})
+                program = self._programs[operation.source, group] = device.build(text, {})
             at = (None, np.uint64) * operation.arrays
             types = (*at, *operation.scalars, np.uint64, np.int32)
             kernel = Kernel(device, program, operation.name, types)
             dummies = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
             scalars = [1 for _ in operation.scalars]
-            sizes = self._group(operation, 1).launch_sizes(1)
+            sizes = group.launch_sizes(1)
             device.warm_up(lambda: kernel(*sizes, *dummies, *scalars, 0, 1, work=0.0))
         self._kernels[operation.name] = kernel
         return kernel
