@@ -164,7 +164,13 @@ def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
     """
     names = dataset.class_names
     many = dataset.task == "classification" and len(names) > MAX_INTEGER_CLASSES
-    if many and all(isinstance(label_key(name), int) for name in names):
+    if not many or not all(isinstance(label_key(name), int) for name in names):
+        return
+    from nodes.builtin.data.tabular.task_inference import summarize_label  # slow to import
+
+    with suppress_echo(), local_sources(resolve_paths(config)) as local:
+        is_declared = summarize_label(local, strict=False).task is not None
+    if not is_declared:
         raise DataError(
             f"{config.path}: the label has {len(names):,} distinct numbers, though few in its first "
             'rows: set data.task to "regression" or "classification"'

@@ -63,7 +63,9 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
                 data.name, data.rows, len(sample), config.task, [*labels] if others else label
             )
             sparse = None if choose_sparse else config.sparse
-            formats = infer_formats(sample, set(verbatim_columns(config, features)), data.batches())
+            verbatim = set(verbatim_columns(config, features))
+            declared = data.categorical.intersection(features)
+            formats = infer_formats(sample, verbatim, data.batches(), declared)
             inputs = _describe_training(analysis, config, sample, features, formats, sparse)
             values = {
                 n: one.read(sample[n], ValueCounts(strict=False)) for n, one in inputs.items()

@@ -73,11 +73,13 @@ class InferredType:
         unusable: The reason why the default pipeline leaves the column out, if it does.
         remark: A note for the user, worded to follow the column's name, such as "is empty in every
             row".
+        declared: True if the column's stored type declares categories.
     """
 
     input: Input
     unusable: Unusable | None = None
     remark: str = ""
+    declared: bool = False
 
     @property
     def is_plain_identifier(self) -> bool:
@@ -86,7 +88,10 @@ class InferredType:
 
 
 def infer_formats(
-    sample: pa.Table, verbatim: Collection[str] = (), batches: Iterable[pa.RecordBatch] = ()
+    sample: pa.Table,
+    verbatim: Collection[str] = (),
+    batches: Iterable[pa.RecordBatch] = (),
+    categorical: Collection[str] = (),
 ) -> dict[str, InferredType]:
     """Infer how the cells of text columns are spelled: as numbers, as dates, or as neither.
 
@@ -102,12 +107,14 @@ def infer_formats(
         sample: A uniform sample of the rows.
         verbatim: Columns to leave out, in which codes such as 007 must keep their spelling.
         batches: All rows, which are checked against the formats that the sample suggests.
+        categorical: Columns that are declared as categories, so that nothing is inferred.
 
     Returns:
-        The type "number", "date" or "category" for each column of text or of floats.
+        The type "number", "date" or "category" for each column of text or of floats, and for each of
+        ``categorical``.
     """
-    formats = {}
-    for name in (name for name in sample.column_names if name not in verbatim):
+    formats = {n: InferredType(Input(name=n, kind="category"), declared=True) for n in categorical}
+    for name in (n for n in sample.column_names if n not in verbatim and n not in categorical):
         array = inputs.plain_array(sample[name])
         is_text = inputs.is_string(array.type)
         if pa.types.is_floating(array.type) or (is_text and cells.exact_numbers(array) is not None):
@@ -177,6 +184,10 @@ def infer_column(
         first = array.drop_null()[:FEW_VALUES].to_pylist()
         if any(is_encoded_image(content) or is_encoded_video(content) for content in first):
             return InferredType(Input(name=name, kind="image"))
+    if spelling is not None and spelling.declared and not inputs.is_binary(kind):
+        if inputs.is_list(kind):
+            return InferredType(Input(name=name, kind="tokens"))
+        return _infer_strings(name, array, spelling)
     if inputs.is_moment(kind):
         return InferredType(Input(name=name, kind="date"))
     if inputs.is_sparse(kind):
@@ -291,7 +302,8 @@ def _infer_strings(name: str, array: pa.Array, spelling: InferredType | None) ->
     unique = len(distinct) > FEW_VALUES and _rarely_repeat(counts)
     if len(distinct) == 1 and counts[0] == len(array):
         return InferredType(category, "constant", f"is {quote(distinct[0].as_py())} in every row")
-    if len(distinct) > FEW_VALUES and _is_text(name, strings, unique=unique):
+    may_be_text = len(distinct) > FEW_VALUES and not spelling.declared
+    if may_be_text and _is_text(name, strings, unique=unique):
         return InferredType(Input(name=name, kind="text"))
     if unique:
         return InferredType(category, "identifier", _identifier_remark(len(distinct), len(array)))

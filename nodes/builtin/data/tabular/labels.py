@@ -102,7 +102,7 @@ def find_classes(
     if not labels:
         raise DataError(f"{data.name}: label {describe_column(data, label)} is empty in every row")
     numbers = {text: parse_number(text) for text in labels}
-    if classes is None and None not in numbers.values():
+    if classes is None and label not in data.categorical and None not in numbers.values():
         for text, number in numbers.items():
             if number is not None and not number.is_integer():
                 raise DataError(

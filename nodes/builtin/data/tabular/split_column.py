@@ -58,7 +58,9 @@ class SplitColumn:
         elif casts and casts[0].format:
             source = Input(name=name, kind="date", format=casts[0].format)
         elif is_string(stored):
-            inferred = formats.get(name) or infer_formats(sample.select([name]))[name]
+            inferred = formats.get(name)
+            if inferred is None or inferred.declared:
+                inferred = infer_formats(sample.select([name]))[name]
             source = inferred.input
             if inferred.remark:
                 echo(f"data.split_by_time: column {name!r} {inferred.remark}")

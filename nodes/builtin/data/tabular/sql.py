@@ -94,6 +94,12 @@ class Query:
             and defined & {*owners, _EVERY_NAME}
         }
 
+    @property
+    def categorical(self) -> set[str]:
+        """The columns that an input declares as categories, unless the query changes them."""
+        declared = {name for source in self._sources.values() for name in source.categorical}
+        return declared and declared - self.changed
+
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
@@ -155,7 +161,7 @@ def _load(
         days: dict[str, str | None] = {n: date_formats[n] for n in texts if n in date_formats}
         with_commas = set()
         sample = data.sample(SAMPLE_ROWS).select(texts)
-        for column, inferred in infer_formats(sample, set(days), data.batches()).items():
+        for column, inferred in infer_formats(sample, set(days), data.batches(), data.categorical).items():
             if inferred.input.kind != "category":
                 days[column] = inferred.input.format if inferred.input.kind == "date" else None
             if inferred.input.decimal == ",":  # in which "8.000" is not "8"

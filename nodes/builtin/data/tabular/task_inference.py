@@ -34,7 +34,7 @@ class LabelSummary:
             the file has no header.
         description: The column's name in messages, either "column 'name'" or "column N".
         numbers: Its distinct values if they are numbers, else None.
-        task: The task that several columns or a column of lists imply; None for a single value per row.
+        task: The task that several columns, a column of lists or declared categories imply, or None.
     """
 
     key: LabelColumns
@@ -69,6 +69,8 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
             return LabelSummary(keys, f"columns {list_names(labels)}", None, task)
         if pa.types.is_list(column.type):
             return LabelSummary(key, description, None, _task_of_lists(column))
+        if label in head.categorical:
+            return LabelSummary(key, description, None, "classification")
         numbers = _to_numbers(column)
         if numbers is None and strict and _is_nearly_numbers(column):
             try:

@@ -231,7 +231,12 @@ class _TrainingRows:
         self.name, self.data, self.config, self.base = name, data, config, base
         self.features = features
         sample = data.sample(SAMPLE_ROWS)
-        self.formats = infer_formats(sample, {*verbatim, *label_columns}, data.batches())
+        self.formats = infer_formats(
+            sample,
+            {*verbatim, *label_columns},
+            data.batches(),
+            data.categorical.intersection(features),
+        )
         self._split_column = (
             None if split_by is None else SplitColumn.infer(split_by, config, sample, self.formats)
         )
@@ -275,7 +280,11 @@ class _TrainingRows:
         # If bad rows may be skipped, a word that the training sample lacks is such a row, and does not
         # turn a column of numbers into categories.
         skip = config.on_error == "skip"
-        formats = {n: f for n, f in self.formats.items() if not skip or f.input.kind != "category"}
+        formats = {
+            name: one
+            for name, one in self.formats.items()
+            if not skip or one.declared or one.input.kind != "category"
+        }
         scaling = False if config.rescale_pixels else config.standardize
         fit = partial(
             fit_pipeline,

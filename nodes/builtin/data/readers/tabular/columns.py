@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -89,6 +91,22 @@ def simplify(values: pa.Array) -> pa.Array:
         return pc.add(ticks, DAY_OF_TIMES).cast(cells.TIMESTAMP)
     simple = _simple_type(kind)
     return values if simple == kind else values.cast(simple, safe=False)
+
+
+def cast_dictionaries(
+    column: pa.ChunkedArray, convert: Callable[[pa.DictionaryType], pa.DataType]
+) -> pa.ChunkedArray:
+    """Cast each dictionary in a column, also in lists and objects, to ``convert`` of its type."""
+
+    def replace(kind: pa.DataType) -> pa.DataType:
+        if pa.types.is_struct(kind):
+            return pa.struct([field.with_type(replace(field.type)) for field in kind])
+        if isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
+            item = replace(kind.value_type)
+            return kind if item == kind.value_type else pa.large_list(item)
+        return convert(kind) if pa.types.is_dictionary(kind) else kind
+
+    return column if (kind := replace(column.type)) == column.type else column.cast(kind)
 
 
 def _simple_type(kind: pa.DataType) -> pa.DataType:

@@ -10,8 +10,9 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.readers.in_memory import is_spark_frame
+from nodes.builtin.data.readers.tabular.columns import cast_dictionaries
 from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
-from nodes.builtin.data.readers.tabular.nested import find_leaves
+from nodes.builtin.data.readers.tabular.nested import find_leaves, is_categorical
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
 
@@ -30,6 +31,7 @@ class Frame:
 
     Attributes:
         arrow: The columns in Arrow's format.
+        categorical: The columns whose type declares categories.
 
     Raises:
         DataError: ``data`` is not a data frame, or its columns differ in length.
@@ -73,8 +75,10 @@ class Frame:
             )
         fields = zip(self.arrow.column_names, self.arrow.schema.types, strict=True)
         leaves = find_leaves(name, fields, flatten=flatten)
-        self.arrow = pa.table({n: f.read(self.arrow[f.indices[0]]) for n, f in leaves.items()})
+        roots = [cast_dictionaries(column, _without_views) for column in self.arrow.columns]
+        self.arrow = pa.table({n: f.read(roots[f.indices[0]]) for n, f in leaves.items()})
         self.names = tuple(leaves)
+        self.categorical = {name for name, leaf in leaves.items() if is_categorical(leaf.type)}
         if not self.names:
             raise DataError(f"{name}: has no columns")
 
@@ -95,6 +99,12 @@ class Frame:
     def locate(self, row: int) -> str:
         """Describe where the row with this zero-based index is, for use in error messages."""
         return f"row {row}"
+
+
+def _without_views(kind: pa.DictionaryType) -> pa.DictionaryType:
+    """Replace Polars' dictionary of string views, which Arrow can neither decode nor store."""
+    has_views = pa.types.is_string_view(kind.value_type)
+    return pa.dictionary(pa.int32(), pa.string()) if has_views else kind
 
 
 def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str, Any]]:
@@ -120,6 +130,8 @@ def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str
 def _to_column(values: Any, location: str, comma: bool = False) -> pa.Array | pa.ChunkedArray:
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
+    if hasattr(values, "__arrow_c_stream__") and not hasattr(values, "iloc"):  # a Polars series
+        return pa.chunked_array(values)
     if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
         values = [values]
     elif isinstance(values, np.ndarray) and values.ndim != 1:
@@ -129,13 +141,14 @@ def _to_column(values: Any, location: str, comma: bool = False) -> pa.Array | pa
     except (pa.ArrowException, OverflowError, TypeError):  # mixed types, as in [1, "2", "x"]
         if any(isinstance(value, list | tuple | dict | np.ndarray) for value in values):
             raise DataError(f"{location} mixes lists or objects with other values") from None
-        return _to_column([_to_text(value, comma) for value in values], location)
+        text = _to_column([_to_text(value, comma) for value in values], location)
+        return text.dictionary_encode() if str(getattr(values, "dtype", "")) == "category" else text
     except UnicodeError:
         raise DataError(f"{location} has a string that is not valid Unicode") from None
     if pa.types.is_dictionary(array.type) and isinstance(array.type.value_type, pa.ExtensionType):
         # Categories that are objects, such as the intervals of `pandas.cut`, count by their text.
         categories = getattr(values, "cat", values).categories
-        return pa.array(list(map(str, categories)), pa.string()).take(array.indices)
+        return pa.DictionaryArray.from_arrays(array.indices, pa.array(map(str, categories), "str"))
     return array
 
 

@@ -62,6 +62,7 @@ class ParsedRows:
 
     Attributes:
         named: False for a file without a header.
+        categorical: See `TabularData.categorical`. The batches have the values of these columns.
         rows: The number of rows that `batches` yields.
 
     Raises:
@@ -79,6 +80,7 @@ class ParsedRows:
     ) -> None:
         self.name, self._selection, self._options = name, selection, options
         self.named = next(part.named for part in parts if not isinstance(part, DataError))
+        self.categorical = {name for part in parts for name in getattr(part, "categorical", ())}
         self._types = {
             n: pa.string() if n in selection.text else pa.null() for n in selection.columns
         }

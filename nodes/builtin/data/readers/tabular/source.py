@@ -81,6 +81,11 @@ class TabularData:
         return {name for one in found for name, thousands in one.items() if not thousands}
 
     @property
+    def categorical(self) -> set[str]:
+        """The columns whose type declares categories, whatever their values look like."""
+        return {name for part in self._readable for name in getattr(part, "categorical", ())}
+
+    @property
     def changed(self) -> Collection[str]:
         """The columns of a query's result that have a raw column's name, but other values."""
         return getattr(self._origin, "changed", ())

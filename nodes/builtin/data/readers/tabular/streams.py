@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from nodes.builtin.data.readers.tabular.columns import cast_dictionaries
 from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.spool import Spool
@@ -29,11 +30,14 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         NotReady: The disk is full.
     """
     spool, schema, rows, size = Spool(scratch), pa.schema([]), 0, 1
+    categorical: set[str] = set()
     try:
         for item in stream:
             if isinstance(item, pa.RecordBatch | pa.Table) and not len(item):
                 continue  # an empty partition may have no columns
-            frame = _decoded(Frame(item, name).arrow)
+            frame = Frame(item, name).arrow
+            categorical |= Frame(frame, name, flatten=True).categorical
+            frame = _decoded(frame)
             try:
                 schema = pa.unify_schemas([schema, frame.schema], promote_options="permissive")
             except pa.ArrowException as error:
@@ -46,7 +50,9 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         # A power of two, so that the frames do not depend on how the producer cut the stream.
         group = 1 << (rows * BATCH_BYTES // size // 2).bit_length()
         try:
-            yield from _regroup(spool, schema, group)
+            for frame in _regroup(spool, schema, group):
+                columns = zip(frame.column_names, frame.columns, strict=True)
+                yield pa.table({n: _encoded(n, column, categorical) for n, column in columns})
         except pa.ArrowException as error:  # such as an integer that a float cannot hold
             raise DataError(f"{name}: the batches have no common types: {error}") from None
     finally:
@@ -55,11 +61,21 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
 
 def _decoded(frame: pa.Table) -> pa.Table:
     """Replace dictionary columns by their values, because each batch has its own dictionary."""
-    columns = [
-        column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
-        for column in frame.columns
-    ]
+    columns = [cast_dictionaries(column, lambda kind: kind.value_type) for column in frame.columns]
     return pa.table(columns, names=frame.column_names)
+
+
+def _encoded(
+    name: str, column: pa.Array | pa.ChunkedArray, categorical: set[str]
+) -> pa.Array | pa.ChunkedArray:
+    """Make a column or its fields dictionaries again if they are ``categorical``, to declare that."""
+    if pa.types.is_struct(column.type) and any(one.startswith(f"{name}.") for one in categorical):
+        objects = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
+        names = objects.type.names
+        fields = [_encoded(f"{name}.{n}", objects.field(n), categorical) for n in names]
+        return pa.StructArray.from_arrays(fields, names, mask=objects.is_null())
+    is_scalar = not pa.types.is_nested(column.type)
+    return column.dictionary_encode() if name in categorical and is_scalar else column
 
 
 def _regroup(spool: Spool, schema: pa.Schema, rows: int) -> Iterator[pa.Table]:

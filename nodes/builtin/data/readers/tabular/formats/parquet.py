@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import glob
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -14,7 +15,7 @@ import pyarrow.parquet as pq
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers.decompression import max_decompressed_size
 from nodes.builtin.data.readers.tabular import database
-from nodes.builtin.data.readers.tabular.nested import Leaf, find_leaves
+from nodes.builtin.data.readers.tabular.nested import Leaf, find_leaves, is_categorical
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
 from paramserver.base import open_file, regular_file_size
@@ -25,6 +26,9 @@ MIN_VALUE_BYTES = 4
 
 class ParquetFile:
     """A `PartReader` for Parquet. The constructor reads only the footer; a pandas index is ignored.
+
+    Attributes:
+        categorical: The columns whose type declared categories when the file was written.
 
     Raises:
         DataError: The file is missing or corrupt.
@@ -42,7 +46,7 @@ class ParquetFile:
                 reader = pq.ParquetFile(file)
                 schema = reader.schema_arrow
                 self._declared = _declared_sizes(reader.metadata, schema)
-                metadata = schema.pandas_metadata
+                metadata, written = schema.pandas_metadata, _written_schema(reader)
             except (pa.ArrowException, ValueError, RecursionError) as error:
                 raise self._unreadable(error) from None
         self._measured: dict[int, int] = {}
@@ -56,6 +60,9 @@ class ParquetFile:
         self.names = tuple(self._leaves)
         if not self.names:
             raise DataError(f"{path}: has no columns")
+        columns = zip(unique_names(written.names), written.types, strict=True)
+        leaves = find_leaves(self.name, columns, flatten=options.flatten)
+        self.categorical = {name for name, leaf in leaves.items() if is_categorical(leaf.type)}
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
@@ -116,6 +123,15 @@ class ParquetFile:
 
     def _unreadable(self, error: Exception) -> DataError:
         return DataError(f"{self.name}: cannot be read: {database.summarize(error)}")
+
+
+def _written_schema(reader: pq.ParquetFile) -> pa.Schema:
+    """Return the Arrow types from which a file was written, if its writer has recorded them.
+
+    Arrow's reader restores only the dictionaries of strings, and not those of integer codes.
+    """
+    encoded = (reader.metadata.metadata or {}).get(b"ARROW:schema")
+    return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(encoded))) if encoded else pa.schema([])
 
 
 def _declared_sizes(footer: pq.FileMetaData, schema: pa.Schema) -> list[int]:
