@@ -27,6 +27,7 @@ from hypothesis import strategies as st
 
 import paramserver
 from nodes.builtin.data import load_dataset
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.spark_outputs import SparkOutputs
 from nodes.builtin.inference.trained import TrainedModel
@@ -40,6 +41,7 @@ from paramserver.config.spec.rows import coalesce
 from paramserver.errors import UserError
 
 onnxruntime = pytest.importorskip("onnxruntime")
+pl = pytest.importorskip("polars")
 
 ROWS, NEW_ROWS = 60, 4
 FORMATS = ("comma.csv", "semicolon.csv", "rows.jsonl", "nested.jsonl", "typed.parquet")
@@ -61,6 +63,8 @@ class Kind:
         onnx: Returns its ONNX input.
         absent: The text of a missing value.
         formats: The formats that it can be trained on.
+        declared: True if Parquet and data frames declare it as categorical.
+        read_as: The types that training may take it for, if its values alone suggest another one.
     """
 
     draw: Callable[[Rng], Any]
@@ -68,6 +72,8 @@ class Kind:
     onnx: Callable[[Any], Any] = same
     absent: str | None = None
     formats: Sequence[str] = FORMATS
+    declared: bool = False
+    read_as: Sequence[str] = ()
 
 
 def amount(rng: Rng) -> float:
@@ -93,6 +99,18 @@ def dates(spell: Callable[[datetime], str], step: int, hours: float | None = Non
         spell,
         lambda time: time.replace(tzinfo=zone or UTC).timestamp(),
     )
+
+
+def unix_times(per_second: int) -> Kind:
+    return Kind(
+        lambda rng: int(rng.integers(17 * 10**8 * per_second, 18 * 10**8 * per_second)),
+        absent="NA",
+        read_as=["date"],
+    )
+
+
+def categorical(*values: Any) -> Kind:
+    return Kind(one_of(*values), formats=FORMATS[4:], declared=True, read_as=["category", "id"])
 
 
 KINDS = {
@@ -122,6 +140,12 @@ KINDS = {
         lambda rng: f"{rng.integers(24):02}:{rng.integers(60):02}",
         onnx=lambda clock: 3600 * int(clock[:2]) + 60 * int(clock[3:]),
     ),
+    "timestamp": unix_times(1),
+    "created_ms": unix_times(10**3),
+    "time_ns": unix_times(10**9),
+    "branch": categorical(3, 57, -1, 2**40),
+    "size": categorical(0.5, 2.0, 2.25),
+    "plan": categorical("007", "7", "1.50", "12"),
     "vector": Kind(lambda rng: rng.normal(size=3).round(2).tolist(), same, formats=FORMATS[2:]),
     "tags": Kind(one_of(["a"], ["a", "b"], ["c", "007"]), same, formats=FORMATS[2:]),
 }
@@ -140,9 +164,16 @@ def nest(rows: list[Row], name: str) -> list[Row]:
     return [{"outer": row} for row in rows] if name == "nested.jsonl" else rows
 
 
+def to_table(rows: list[Row]) -> pa.Table:
+    table = pa.Table.from_pylist(rows)
+    declared = [name for name, kind in KINDS.items() if kind.declared]
+    columns = zip(table.column_names, table.columns, strict=True)
+    return pa.table({n: c.dictionary_encode() if n in declared else c for n, c in columns})
+
+
 def write(path: Path, rows: list[Row]) -> Path:
     if path.suffix == ".parquet":
-        pq.write_table(pa.Table.from_pylist(rows), path)
+        pq.write_table(to_table(rows), path)
     elif path.suffix == ".jsonl":
         path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     else:
@@ -231,6 +262,8 @@ def compare(directory: Path, name: str, kinds: list[str], sparse: bool, seed: in
         row | {"y": n % 7} for n, row in enumerate(in_training_format(draw(ROWS, seed % 2 / 10)))
     ]
     model = build(training := write(directory / name, labeled), sparse=sparse)
+    for source in load_pipeline(model.schema.tabular).inputs:
+        assert source.kind in (KINDS[source.name.removeprefix("outer.")].read_as or [source.kind])
     true = draw(1, 0) + draw(NEW_ROWS - 1, 0.2)
     typed, plain = nest(true, name), nest(list(map(as_json, true)), name)
     # Typed columns have no spelling to remember.
@@ -242,6 +275,8 @@ def compare(directory: Path, name: str, kinds: list[str], sparse: bool, seed: in
         "command, Parquet": lambda: by_command(model, write(directory / "b.parquet", typed)),
         "Python, text": lambda: model.predict(pd.DataFrame(text)),
         "Python, typed": lambda: model.predict(pa.Table.from_pylist(typed)),
+        "Python, dictionaries": lambda: model.predict(to_table(typed)),
+        "Python, Polars": lambda: model.predict(pl.from_arrow(to_table(typed))),
         "Python, one row": lambda: [model.predict([row])[0] for row in text],
         "service, one request": lambda: by_service(model, [mixed]),
         "service, batched": lambda: by_service(model, [[row] for row in plain]),

@@ -121,7 +121,8 @@ class StepConfig(Section):
         output: Store the result under this name and keep the column that was read. `{}` stands for
             that column's name.
         to: For `cast`, the type to read the column as, instead of the inferred one.
-        format: For `cast` to a date, a `strptime` format such as `"%d/%m/%Y"`.
+        format: For `cast` to a date, a `strptime` format such as `"%d/%m/%Y"`, or `"%s"` for Unix
+            times in seconds, milliseconds, microseconds or nanoseconds.
         invalid: For `cast`, whether a cell of another type is an `"error"` or counts as `"missing"`.
         strategy: For `impute`, the training statistic that replaces missing values.
         value: For `impute`, a constant to use instead.

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import ValidationError
 
-from nodes.builtin.data.pipeline import inference, sparse_choice
+from nodes.builtin.data.pipeline import inference, sparse_choice, unix_times
 from nodes.builtin.data.pipeline.config import Step, StepConfig, StepType
 from nodes.builtin.data.pipeline.defaults import Defaults, Scaling
 from nodes.builtin.data.pipeline.fitted import (
@@ -27,6 +27,7 @@ from nodes.builtin.data.pipeline.inputs import (
     Input,
     count_missing,
     find_zones,
+    is_moment,
     is_string,
     read_strings,
 )
@@ -46,6 +47,7 @@ from nodes.builtin.data.pipeline.values import (
     Value,
     ValueCounts,
 )
+from nodes.builtin.data.readers.tabular.cells import ANY_ZONE, UNIX
 from nodes.errors import DataError
 from paramserver.base import Floats, did_you_mean, join_first
 
@@ -270,6 +272,9 @@ class _Fitter:
         """
         if sparse:
             self._unread = self._with_ids(rows)
+        if scaling is True:  # otherwise each number must remain one feature
+            for name, inferred in self._unread.items():
+                self._unread[name] = unix_times.with_unix_times(inferred, self._sample[name])
         identifiers = [repr(n) for n, t in self._unread.items() if t.is_plain_identifier]
         if len(identifiers) > 1:
             self.left_out.append(
@@ -340,7 +345,9 @@ class _Fitter:
         seen: dict[str, object] = {}
         if isinstance(value, Strings | np.ndarray):
             seen["complete"] = not count_missing(value)
-        if source.kind == "date" and isinstance(value, np.ndarray):
+        if source.is_unix_time:
+            seen["zones"] = (ANY_ZONE,)
+        elif source.kind == "date" and isinstance(value, np.ndarray):
             zones = pc.unique(find_zones(array).filter(~np.isnan(value)))
             seen["zones"] = tuple(sorted(zones.to_pylist()))
         self.inputs[source.name] = source.model_copy(update=seen)
@@ -378,8 +385,13 @@ class _Fitter:
         assert step.to is not None
         source = Input(name=name, kind=step.to)
         array = self._sample[name]
-        if step.format is not None:
+        may_be_unix = step.to == "date" and not is_moment(array.type)
+        if may_be_unix and step.format == UNIX:
+            source = unix_times.read_as_unix_time(name, array)
+        elif step.format is not None:
             source = source.model_copy(update={"format": step.format})
+        elif may_be_unix and (unix_time := unix_times.infer_unix_time(name, array)):
+            source = unix_time
         elif is_string(array.type) and step.to in ("number", "date"):
             cells = read_strings(array).dictionary.drop_null()[: inference.MAX_EXAMINED]
             if step.to == "number":

@@ -29,6 +29,8 @@ from paramserver.base import Doubles
 from paramserver.config import Section
 
 MAX_QUOTED_LENGTH = 60
+MAX_UNIX_SECONDS = 1e11
+"""The Unix time of the year 5138. A larger number is in a smaller unit, or is no time."""
 _ROUNDED_INTEGER = r"^-?[1-9](\.\d+)?[eE]\+1[5-9]$"
 """Matches a large integer that pandas or a spreadsheet has written as a float, such as 1.2e+18.
 
@@ -44,7 +46,8 @@ class Input(Section):
         kind: The type that it is read as.
         decimal: The decimal separator if numbers are formatted, as in "$1,200.50".
         unit: A suffix that follows numbers, such as "kg".
-        format: The `strptime` format of dates that are text.
+        format: The `strptime` format of dates that are text, or `cells.UNIX` for numbers.
+        time_unit: The unit of Unix times.
         path: For images, the file that a cell names, with `{}` for the cell. The caller replaces cells
             by such paths, since only the caller knows where the data is.
         numeric: True if the categories or ids were numbers in training, so that "02134" and 2134 are
@@ -59,6 +62,7 @@ class Input(Section):
     decimal: cells.Decimal | None = None
     unit: Annotated[str, Field(max_length=16)] = ""
     format: Annotated[str, Field(max_length=64)] = cells.ISO
+    time_unit: cells.TimeUnit = "seconds"
     path: Annotated[str, Field(max_length=4096)] = "{}"
     numeric: bool = False
     invalid: Literal["error", "missing"] = "error"
@@ -69,6 +73,11 @@ class Input(Section):
     def is_plain_number(self) -> bool:
         """True if the column's numbers are written without thousands separators or units."""
         return self.kind == "number" and self.decimal is None and not self.unit
+
+    @property
+    def is_unix_time(self) -> bool:
+        """True if the column's dates are written as numbers."""
+        return self.kind == "date" and self.format == cells.UNIX
 
     def read(self, array: pa.Array | pa.ChunkedArray, report: ValueCounts) -> Value:
         """Convert a column to the values of `kind`.
@@ -185,13 +194,37 @@ class Input(Section):
     def _read_dates(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_moment(array.type):
             return self._check_zones(array, cells.to_seconds(array), report)
+        if self.is_unix_time:
+            return self._read_unix_times(array, report)
+        return self._parse_dates(array, self.format, f"a date of the form {self.format}", report)
+
+    def _parse_dates(
+        self, array: pa.Array, day: str, expected: str, report: ValueCounts
+    ) -> Doubles:
         strings = read_strings(array)
         try:
-            parsed = cells.to_seconds(cells.parse_dates(strings.dictionary, self.format))
+            parsed = cells.to_seconds(cells.parse_dates(strings.dictionary, day))
         except duckdb.Error:
-            raise DataError(f"column {self.name!r}: invalid date format {self.format!r}") from None
-        seconds = self._expand(parsed, strings, f"a date of the form {self.format}", report)
-        return self._check_zones(array, seconds, report)
+            raise DataError(f"column {self.name!r}: invalid date format {day!r}") from None
+        return self._check_zones(array, self._expand(parsed, strings, expected, report), report)
+
+    def _read_unix_times(self, array: pa.Array, report: ValueCounts) -> Doubles:
+        """Convert numbers in `time_unit` to whole seconds. Dates in ISO 8601 are accepted too."""
+        expected = f"a time in {self.time_unit} since 1970"
+        numbers = cells.cast_numbers(array, integers=False) if is_string(array.type) else array
+        ticks = (
+            cells.parse_numbers(cells.strip(array))
+            if numbers is None
+            else cells.to_doubles(numbers)
+        )
+        seconds = np.floor(ticks / cells.TICKS[self.time_unit])
+        if (far := np.abs(seconds) >= MAX_UNIX_SECONDS).any():
+            self._reject(far, f"{ticks[far.argmax()]:.0f}", expected, report)
+            seconds[far] = np.nan
+        if numbers is None:
+            others = cells.null_where(pa.array(~np.isnan(ticks)), array)
+            seconds = np.fmax(seconds, self._parse_dates(others, cells.ISO, expected, report))
+        return seconds
 
     def _check_zones(self, dates: pa.Array, seconds: Doubles, report: ValueCounts) -> Doubles:
         """Count the ``dates`` in a time zone that training did not have, and return ``seconds``.

@@ -22,6 +22,7 @@ from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
 from nodes.builtin.data.pipeline.inputs import Input, is_moment, is_string
 from nodes.builtin.data.pipeline.values import Ints, Ragged, ValueCounts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
+from nodes.builtin.data.readers.tabular.cells import UNIX
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.errors import DataError, EmptySplit
 from paramserver.base import Doubles, echo, pluralize, suppress_echo
@@ -55,7 +56,9 @@ class SplitColumn:
         casts = [s for s in config.pipeline if s.type == "cast" and name in (s.columns or ())]
         if config.split_by_group is not None:
             source = Input(name=name, kind="id")
-        elif casts and casts[0].format:
+        elif (
+            casts and casts[0].format and casts[0].format != UNIX
+        ):  # numbers sort as their times do
             source = Input(name=name, kind="date", format=casts[0].format)
         elif is_string(stored):
             inferred = formats.get(name)

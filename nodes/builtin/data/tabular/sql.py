@@ -161,7 +161,9 @@ def _load(
         days: dict[str, str | None] = {n: date_formats[n] for n in texts if n in date_formats}
         with_commas = set()
         sample = data.sample(SAMPLE_ROWS).select(texts)
-        for column, inferred in infer_formats(sample, set(days), data.batches(), data.categorical).items():
+        for column, inferred in infer_formats(
+            sample, set(days), data.batches(), data.categorical
+        ).items():
             if inferred.input.kind != "category":
                 days[column] = inferred.input.format if inferred.input.kind == "date" else None
             if inferred.input.decimal == ",":  # in which "8.000" is not "8"

@@ -70,7 +70,8 @@ class Predictor:
                     f"{trained.path}: column {source.name!r} names image files, which would let "
                     "clients read this machine's files: it cannot be served"
                 )
-            numbers = {"number": _NUMBERS, "id": _INTEGERS}.get(source.kind, ())
+            kind = "number" if source.is_unix_time else source.kind
+            numbers = {"number": _NUMBERS, "id": _INTEGERS}.get(kind, ())
             is_text = source.kind in ("category", "id", "text") and not source.numeric
             self._plain_types[source.name] = _TEXT if is_text else numbers
 

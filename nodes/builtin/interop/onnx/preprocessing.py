@@ -23,6 +23,7 @@ from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds
 from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
+from nodes.builtin.data.readers.tabular.cells import TICKS
 from nodes.builtin.data.readers.tabular.columns import DAY_OF_TIMES
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.interop.onnx.categories import Spelling, encode
@@ -144,6 +145,9 @@ def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation], origin: str)
         case "date" if not source.format:
             x = declare(np.float64, (), "seconds since midnight", "NaN if missing")
             return g("Add", x, np.float64(DAY_OF_TIMES / 1e6))
+        case "date" if source.is_unix_time:
+            x = declare(np.float64, (), f"{source.time_unit} since 1970 in UTC", "NaN if missing")
+            return g("Div", x, np.float64(TICKS[source.time_unit]))
         case "date":
             since = "1970 in UTC (a time without an offset counts as UTC)"
             return declare(np.float64, (), f"seconds since {since}", "NaN if missing")

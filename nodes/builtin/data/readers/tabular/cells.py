@@ -29,6 +29,16 @@ TIMESTAMP = pa.timestamp("us")
 INSTANT = pa.timestamp("us", "UTC")
 """The type of timestamps that were stored with a time zone."""
 ISO = "%Y-%m-%d"
+UNIX = "%s"
+"""The format of times that are numbers, which count a `TimeUnit` since 1970 in UTC."""
+TimeUnit = Literal["seconds", "milliseconds", "microseconds", "nanoseconds"]
+TICKS: dict[TimeUnit, float] = {
+    "seconds": 1,
+    "milliseconds": 1e3,
+    "microseconds": 1e6,
+    "nanoseconds": 1e9,
+}
+"""The number of each unit in a second."""
 ANY_ZONE = "any"
 """The time zone of an `INSTANT`. Parquet files and queries do not keep the original one."""
 
