@@ -22,10 +22,11 @@ class TabularSchema:
         labels: The label columns, which are among `names`.
         named: False if the file had no header; `names` are then "0", "1", ….
         decimal_comma: True if numbers had a decimal comma, as in "1,5".
-        point_columns: Those of `columns` that had decimal points nevertheless.
+        point_columns: The raw columns that had decimal points nevertheless.
         from_query: True if the data was the result of `data.sql`.
-        changed: Those of `columns` that the query gave other values under a raw column's name.
+        changed: The features, labels and weights that the query changed under a raw column's name.
         date_formats: The query's raw columns of dates, each with its format.
+        date_zones: The time zones of the raw columns of dates that only the query reads.
         sample_weight: The column of sample weights, if there was one.
         images: For each column of images, the index of its first feature and the shape of one image.
     """
@@ -40,6 +41,7 @@ class TabularSchema:
     from_query: bool = False
     changed: tuple[str, ...] = ()
     date_formats: tuple[tuple[str, str], ...] = ()
+    date_zones: tuple[tuple[str, tuple[str, ...]], ...] = ()
     sample_weight: str | None = None
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
 

@@ -76,7 +76,7 @@ def evaluate_model(
     schema = trained.schema
     with contextlib.ExitStack() as stack:
         if data is not None:
-            options = replace(trained.input_options(label, header, sql), labeled=True)
+            options = trained.input_options(label, header, sql, labeled=True)
             inputs = stack.enter_context(open_inputs(data, schema, options))
             in_memory = "a data frame" if is_frame(data) else "arrays"
             description = str(data) if isinstance(data, str | Path) else in_memory

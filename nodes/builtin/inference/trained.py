@@ -370,6 +370,8 @@ class TrainedModel:
         label: str | Sequence[str] | None = None,
         header: bool | None = None,
         sql: str | None = None,
+        *,
+        labeled: bool = False,
     ) -> InputOptions:
         """Return the options for reading tabular data. An argument of None keeps the default.
 
@@ -377,13 +379,15 @@ class TrainedModel:
             label: The label column, by name or index, or several.
             header: Whether a CSV file has a header row.
             sql: A query to run over the data.
+            labeled: True to read the labels and any sample weights too.
 
         Raises:
             DataError: The recipe stored in the model file is corrupt, or the model needs ``sql``.
         """
         if sql is None:
             self.require_raw_columns(
-                "pass that query with --sql, or --sql 'FROM data' if the data is its result"
+                "pass that query with --sql, or --sql 'FROM data' if the data is its result",
+                labeled=labeled,
             )
         config = self._reading_config
         if header is not None:
@@ -391,11 +395,15 @@ class TrainedModel:
         column = parse_labels(label) if label else None
         known_ids = self._known_ids if self.rows else None
         named = self.model.config.inputs if self.schema.tabular is None else None
-        return InputOptions(config, column, sql, known_ids, named_inputs=named)
+        return InputOptions(config, column, sql, known_ids, labeled=labeled, named_inputs=named)
 
-    def require_raw_columns(self, advice: str = RENAME_ADVICE) -> None:
-        """Raise `DataError` if raw data could be mistaken for the result of the query in training."""
-        if self.schema.tabular is not None and (changed := self.schema.tabular.changed):
+    def require_raw_columns(self, advice: str = RENAME_ADVICE, *, labeled: bool = False) -> None:
+        """Raise `DataError` if raw data could be mistaken for the result of the query in training.
+
+        The labels and the sample weights matter only if ``labeled`` is True.
+        """
+        known = self.schema.tabular
+        if known and (changed := [n for n in known.changed if labeled or n in known.columns]):
             raise DataError(
                 f"{self.path}: was trained on a query (data.sql) that changes "
                 f"{join_first(list(map(repr, changed)))}, so raw values would be misread: {advice}"

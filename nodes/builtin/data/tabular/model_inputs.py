@@ -68,8 +68,9 @@ def reading_as_trained(known: TabularSchema | None, config: DataConfig) -> ReadO
         config = config.model_copy(update={"decimal": ","})
     decimals = dict.fromkeys(known.point_columns, ".")
     decimals |= {one.name: "," for one in load_pipeline(known).inputs if one.decimal == ","}
-    expected, days = known.columns if known.named else (), dict(known.date_formats)
-    return ReadOptions(config, expected, decimals=decimals, date_formats=days)
+    expected = known.columns if known.named else ()
+    days, zones = dict(known.date_formats), dict(known.date_zones)
+    return ReadOptions(config, expected, decimals=decimals, date_formats=days, date_zones=zones)
 
 
 @contextlib.contextmanager
@@ -131,6 +132,8 @@ def read_as_trained(
                 valid, x = reader.encode(replace(chunk, batch=renamed), encode)
                 yield reader.weigh(x, chunk, valid), None if y is None else y[valid]
         reader.finish()
+        for line in source.unusual:
+            echo(f"{source.name}: {line}")
 
     with source.parse([*names, *labels, *filter(None, [weights])], text=text, exact=exact) as data:
         target = None

@@ -8,13 +8,16 @@ from functools import cached_property
 from typing import Any
 
 import duckdb
+import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.pipeline.inference import infer_formats
-from nodes.builtin.data.pipeline.inputs import find_zones, plain_array
+from nodes.builtin.data.pipeline.inputs import Input, find_zones, plain_array
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.columns import common_type, simplify
 from nodes.builtin.data.readers.tabular.nested import find_leaves
+from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.tabular.spool import Spool
@@ -47,10 +50,12 @@ class Query:
         sql: One SELECT statement, in DuckDB's dialect.
         main: The rows that the query reads under the name ``data``.
         open_file: Opens a file that the query names by a quoted path.
-        options: Supplies the directory for temporary files, and the known formats of dates.
+        options: Supplies the directory for temporary files, and the known formats and zones of dates.
 
     Attributes:
         date_formats: The format of each column of dates in ``main``, once the query has run.
+        date_zones: The time zones of those that the query names: those of training, if they are known.
+        unusual: Lines that count the dates in other time zones than those of training.
 
     Raises:
         DataError: The query is invalid or not reproducible, or names a missing file.
@@ -66,8 +71,9 @@ class Query:
         options: ReadOptions,
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
-        self._sql = sql
+        self._sql, self.main = sql, main
         self._scratch, self.date_formats = options.scratch, dict(options.date_formats)
+        self.date_zones, self.unusual = dict(options.date_zones), list[str]()
         self._nodes = _parse(sql)
         self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
@@ -85,7 +91,7 @@ class Query:
     @property
     def changed(self) -> set[str]:
         """The columns of the result that have a raw column's name, but may have other values."""
-        raw = {name.lower() for name in self._sources[MAIN_TABLE].names}
+        raw = {name.lower() for name in self.main.names}
         defined = _defined_names(self._nodes)
         return {
             name
@@ -118,7 +124,10 @@ class Query:
                 zoned = []
                 for name, source in self._sources.items():
                     days = self.date_formats if name == MAIN_TABLE else {}
-                    zoned += _load(connection, name, source, days)
+                    with source.parse(any_type=True) as data:
+                        zoned += _load(connection, name, data, days)
+                        if name == MAIN_TABLE:
+                            self._check_zones(data)
                 connection.execute("SELECT setseed(0)").fetchall()
                 connection.execute("SET enable_progress_bar = false")
                 connection.execute(
@@ -140,11 +149,26 @@ class Query:
                 raise DataError(f"data.sql: {database.summarize(error)}") from None
         return names, spool
 
+    def _check_zones(self, data: ParsedRows) -> None:
+        """Fill in `date_zones` and `unusual`: `hour(time)` hides a change of zone from the pipeline."""
+        named = {name.lower() for node in self._nodes for name in node.get("column_names", ())}
+        counts = ValueCounts(strict=False)
+        for name, kind in zip(data.schema.names, data.schema.types, strict=True):
+            if name.lower() in named and (name in self.date_formats or pa.types.is_timestamp(kind)):
+                known, found = self.date_zones.get(name, ()), set()
+                day = self.date_formats.get(name, cells.ISO)
+                dates = Input(name=name, kind="date", format=day, zones=known)
+                for batch in data.batches():
+                    present = ~np.isnan(np.asarray(dates.read(batch[name], counts)))
+                    found.update(find_zones(batch[name]).filter(present).unique().to_pylist())
+                self.date_zones[name] = known or tuple(sorted(found))
+        self.unusual = counts.lines()
+
 
 def _load(
     connection: duckdb.DuckDBPyConnection,
     name: str,
-    source: TabularData,
+    data: ParsedRows,
     date_formats: dict[str, str],
 ) -> list[str]:
     """Copy data into the database, which can then plan joins by size and spill to disk.
@@ -156,54 +180,53 @@ def _load(
     Returns:
         The columns whose times had a time zone. The query sees them in UTC, without one.
     """
-    with source.parse(any_type=True) as data:
-        texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
-        days: dict[str, str | None] = {n: date_formats[n] for n in texts if n in date_formats}
-        with_commas = set()
-        sample = data.sample(SAMPLE_ROWS).select(texts)
-        for column, inferred in infer_formats(
-            sample, set(days), data.batches(), data.categorical
-        ).items():
-            if inferred.input.kind != "category":
-                days[column] = inferred.input.format if inferred.input.kind == "date" else None
-            if inferred.input.decimal == ",":  # in which "8.000" is not "8"
-                with_commas.add(column)
-            if inferred.remark:
-                echo(f"{data.name}: column {column!r} {inferred.remark}")
-        types = {column: pa.null() for column in days if column not in with_commas}
-        for batch in data.batches():
-            for column in list(types):
-                if (values := cells.to_native(batch[column], days[column])) is None:
-                    del types[column]
-                else:
-                    types[column] = common_type(types[column], values.type)
-        date_formats |= {one: day for one in types if (day := days[one]) is not None}
-        types = {one: pa.float64() if t == pa.null() else t for one, t in types.items()}
-        zoned = [field.name for field in data.schema if field.type == cells.INSTANT]
-        zoned += [
-            column
-            for column in types
-            if days[column] is not None
-            and any(find_zones(plain_array(sample[column])).unique().to_pylist())
-        ]
-        stored = {field.name: field.type for field in data.schema}
-        schema = pa.schema(stored | types | dict.fromkeys(zoned, cells.TIMESTAMP))
+    texts = [field.name for field in data.schema if pa.types.is_string(field.type)]
+    days: dict[str, str | None] = {n: date_formats[n] for n in texts if n in date_formats}
+    with_commas = set()
+    sample = data.sample(SAMPLE_ROWS).select(texts)
+    for column, inferred in infer_formats(
+        sample, set(days), data.batches(), data.categorical
+    ).items():
+        if inferred.input.kind != "category":
+            days[column] = inferred.input.format if inferred.input.kind == "date" else None
+        if inferred.input.decimal == ",":  # in which "8.000" is not "8"
+            with_commas.add(column)
+        if inferred.remark:
+            echo(f"{data.name}: column {column!r} {inferred.remark}")
+    types = {column: pa.null() for column in days if column not in with_commas}
+    for batch in data.batches():
+        for column in list(types):
+            if (values := cells.to_native(batch[column], days[column])) is None:
+                del types[column]
+            else:
+                types[column] = common_type(types[column], values.type)
+    date_formats |= {one: day for one in types if (day := days[one]) is not None}
+    types = {one: pa.float64() if t == pa.null() else t for one, t in types.items()}
+    zoned = [field.name for field in data.schema if field.type == cells.INSTANT]
+    zoned += [
+        column
+        for column in types
+        if days[column] is not None
+        and any(find_zones(plain_array(sample[column])).unique().to_pylist())
+    ]
+    stored = {field.name: field.type for field in data.schema}
+    schema = pa.schema(stored | types | dict.fromkeys(zoned, cells.TIMESTAMP))
 
-        def convert(column: str, values: pa.Array) -> pa.Array:
-            if column in types:
-                native: Any = cells.to_native(values, days[column])
-                return native.cast(types[column], safe=False)
-            if column in zoned:
-                return values.cast(cells.TIMESTAMP)
-            is_text = pa.types.is_string(values.type) and column not in with_commas
-            return cells.to_text(values) if is_text else values
+    def convert(column: str, values: pa.Array) -> pa.Array:
+        if column in types:
+            native: Any = cells.to_native(values, days[column])
+            return native.cast(types[column], safe=False)
+        if column in zoned:
+            return values.cast(cells.TIMESTAMP)
+        is_text = pa.types.is_string(values.type) and column not in with_commas
+        return cells.to_text(values) if is_text else values
 
-        batches = (
-            pa.record_batch(list(map(convert, schema.names, batch.columns)), schema=schema)
-            for batch in data.batches()
-        )
-        reader = pa.RecordBatchReader.from_batches(schema, batches)
-        connection.from_arrow(reader).create(database.identifier(name))
+    batches = (
+        pa.record_batch(list(map(convert, schema.names, batch.columns)), schema=schema)
+        for batch in data.batches()
+    )
+    reader = pa.RecordBatchReader.from_batches(schema, batches)
+    connection.from_arrow(reader).create(database.identifier(name))
     return zoned
 
 

@@ -108,6 +108,8 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             )
             if leak := rows.leak or _find_leak_in_dropped(source, read, label_columns, config):
                 echo(f"{data.name}: {leak}")
+            for line in source.unusual:
+                echo(f"{data.name}: {line}")
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
         schema = rows.describe(source, pipeline)
@@ -326,10 +328,13 @@ class _TrainingRows:
             labels=target.names,
             named=source.named,
             decimal_comma=source.decimal_comma or bool(known and known.decimal_comma),
-            point_columns=tuple(name for name in columns if name in points),
+            point_columns=tuple(sorted(points)),
             from_query=config.sql is not None,
-            changed=tuple(name for name in columns if name in changed),
+            changed=tuple(
+                n for n in (*columns, *target.names, target.weights) if n and n in changed
+            ),
             date_formats=tuple(source.date_formats.items()),
+            date_zones=tuple(one for one in source.date_zones.items() if one[0] not in columns),
             sample_weight=target.weights,
             images=pipeline.image_spans,
         )

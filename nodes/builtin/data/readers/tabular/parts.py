@@ -36,6 +36,7 @@ class ReadOptions:
         decimals: A model's exceptions to `config.decimal`, by column. "." means that a point is a
             decimal point there too, and "," that the pipeline itself parses the decimal commas.
         date_formats: The formats in which a query read columns of dates in training.
+        date_zones: The time zones that such columns had in training.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -47,6 +48,7 @@ class ReadOptions:
     flatten: bool = True
     decimals: Mapping[str, str] = field(default_factory=dict)
     date_formats: Mapping[str, str] = field(default_factory=dict)
+    date_zones: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     def has_decimal_comma(self, column: str) -> bool:
         """Return True if a reader that turns a number into text must give it a decimal comma.

@@ -72,12 +72,13 @@ class TabularData:
     @property
     def decimal_comma(self) -> bool:
         """True if a text file writes numbers as in 1,5. It may be known only after parsing."""
-        return any(self._decimal_commas)
+        return any(self._raw._decimal_commas)
 
     @property
     def point_columns(self) -> set[str]:
         """The columns that turned out to have decimal points in a file with decimal commas."""
-        found = (part.commas.has_thousands for part in self._readable if hasattr(part, "commas"))
+        parts = self._raw._readable
+        found = (part.commas.has_thousands for part in parts if hasattr(part, "commas"))
         return {name for one in found for name, thousands in one.items() if not thousands}
 
     @property
@@ -94,6 +95,16 @@ class TabularData:
     def date_formats(self) -> Mapping[str, str]:
         """The formats in which a query has read the dates of its input, by column."""
         return getattr(self._origin, "date_formats", {})
+
+    @property
+    def date_zones(self) -> Mapping[str, tuple[str, ...]]:
+        """The time zones in the columns of dates that a query names, by column."""
+        return getattr(self._origin, "date_zones", {})
+
+    @property
+    def unusual(self) -> Sequence[str]:
+        """Lines about the values in a query's input that are unlike those in training."""
+        return getattr(self._origin, "unusual", ())
 
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
@@ -143,6 +154,11 @@ class TabularData:
         pa.default_memory_pool().release_unused()
         parsed.report()
         return parsed
+
+    @property
+    def _raw(self) -> TabularData:
+        """The data that a query reads, or else this data."""
+        return getattr(self._origin, "main", self)
 
     @property
     def _decimal_commas(self) -> list[bool]:

@@ -222,3 +222,48 @@ def test_named_inputs_are_matched_by_name(tmp_path: Path, rng: np.random.Generat
         model.predict({"user": x, "item": x[:, 0]})
     with pytest.raises(ModelError, match="another order"):
         Model.for_dataset(config, load_text(path, csv_text(table), standardize=False, **REGRESSION))
+
+
+@pytest.mark.parametrize("changed", ["y", "w"])
+def test_raw_labels_are_not_taken_for_the_result_of_a_query(tmp_path: Path, changed: str) -> None:
+    query = f"SELECT * REPLACE (ln(1 + {changed}) AS {changed}) FROM data"
+    table = {"x": np.arange(40) / 3, "w": np.arange(40) + 1, "y": Y}
+    model = build_model(tmp_path, csv_text(table), sql=query, sample_weight="w", **REGRESSION)
+    np.testing.assert_allclose(served(model, [{"x": 1}]), model.predict({"x": 1}))
+    with pytest.raises(DataError, match=f"changes '{changed}'"):
+        paramserver.evaluate(model, table, device="numpy")
+    assert paramserver.evaluate(model, table, sql=query, device="numpy")["rows"] == 40
+
+
+def test_a_model_of_a_query_reads_decimal_commas(tmp_path: Path) -> None:
+    query = "SELECT amount, 2 * ratio AS twice, y FROM data"
+    lines = "".join(f"{n % 9 + 1}.{100 + n},50;{n}.5;1,{n}\n" for n in range(40))
+    model = build_model(tmp_path, "amount;ratio;y\n" + lines, sql=query, **REGRESSION)
+    expected = model.predict({"amount": 8000, "twice": 2.25})
+    (path := tmp_path / "new.csv").write_text("amount;ratio;y\n8.000;1.125;1\n")
+    assert model.predict(path, sql=query) == expected
+    assert served(model, [{"amount": "8.000", "twice": 2.25}]) == expected
+
+
+def test_labels_keep_their_points_among_decimal_commas(tmp_path: Path) -> None:
+    lines = "".join(f"{n},5;{n}.25\n" for n in range(40))
+    model = build_model(tmp_path, "x;y\n" + lines, **REGRESSION)
+    (path := tmp_path / "new.csv").write_text("x;y\n1,5;1.125\n")
+    assert read_inputs(path, model.schema, labeled=True)[1].tolist() == [[1.125]]
+
+
+def test_another_time_zone_is_reported_if_only_a_query_reads_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    query = "SELECT hour(time) AS hour, y FROM data"
+    times = [f"2024-04-03T{n % 24:02}:16:00" for n in range(40)]
+    table = {"time": [f"{time}-07:00" for time in times], "y": Y}
+    model = build_model(tmp_path, csv_text(table), sql=query, **REGRESSION)
+    model.predict(table, sql=query)
+    assert "zone" not in capsys.readouterr().err
+    for local in (times, list(map(datetime.fromisoformat, times))):
+        model.predict({"time": local, "y": Y}, sql=query)
+        assert "(no offset means UTC) in 'time' (40 rows" in capsys.readouterr().err
+    later, base = csv_text({"time": times, "y": Y}), Pretrained(model.schema)
+    load_text(tmp_path / "later.csv", later, base, sql=query, **REGRESSION)
+    assert "another time zone" in capsys.readouterr().err
