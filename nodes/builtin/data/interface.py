@@ -14,6 +14,7 @@ from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
+from paramserver.base import Floats
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
@@ -54,11 +55,13 @@ class ModelInputs(NamedTuple):
             invalid values.
         chunks: The features and any labels, in the order of the source and in bounded memory.
         files: The file of each row, if they are images or videos.
+        weights: The sample weights of all rows, if they are an array beside the data.
     """
 
     rows: int
     chunks: Iterator[tuple[Encoded, Labels | None]]
     files: Sequence[str] = ()
+    weights: Floats | None = None
 
 
 @dataclass

@@ -139,6 +139,11 @@ class Schema:
         return known.labels if known and known.named and len(known.labels) > 1 else ()
 
     @property
+    def output_names(self) -> tuple[str, ...]:
+        """The names of several targets or of a multi-label model's classes; empty if there are none."""
+        return self.class_names if self.task == "multilabel" else self.target_names
+
+    @property
     def label_encoder(self) -> LabelEncoder | None:
         """Maps the labels of later data to the model's classes; None in a regression."""
         by_index = self.task == "classification"

@@ -84,10 +84,12 @@ def evaluate_model(
             dataset = _load_recipe_dataset(trained, data_root, sql)
             inputs = InputBatches(len(dataset.test), _batches(dataset, dataset.test))
             description = f"the test split of {dataset.name}"
+        given = inputs.weights
         if sample_weight is not None:
             given = check_weights(
                 "sample_weight", to_array(sample_weight, "sample_weight"), inputs.rows
             )
+        if given is not None:
             inputs = replace(inputs, batches=_with_weights(inputs.batches, given))
         forward, name = stack.enter_context(open_forward(device, trained))
         echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")

@@ -43,11 +43,13 @@ class InputBatches:
             invalid values.
         batches: The rows, in batches.
         files: The file of each row, if they are images or videos.
+        weights: The sample weights of all rows, if they are an array beside the data.
     """
 
     rows: int
     batches: Iterator[InputBatch]
     files: Sequence[str] = ()
+    weights: Floats | None = None
 
 
 @contextlib.contextmanager
@@ -55,7 +57,7 @@ def open_inputs(data: Any, schema: Schema, options: InputOptions) -> Iterator[In
     """Open data as a trained model's preprocessed inputs, in batches that each fit one forward pass."""
     with read_for_model(data, schema, options) as inputs:
         batches = (batch for x, y in inputs.chunks for batch in _split(x, y))
-        yield InputBatches(inputs.rows, batches, inputs.files)
+        yield InputBatches(inputs.rows, batches, inputs.files, inputs.weights)
 
 
 def _split(x: Encoded, y: Labels | None) -> Iterator[InputBatch]:

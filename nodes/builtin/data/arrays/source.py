@@ -74,10 +74,8 @@ class ArraySource(Source):
                         f"{labels.location} has {y.shape[1]} targets, but the model has "
                         f"{schema.outputs}"
                     )
-                is_npz = isinstance(self.data, Path) and self.data.suffix.lower() == ".npz"
-                if is_npz and (given := npz.read_weights(self.data, PREFERRED_SPLITS)):
-                    weights = npz.check_weights(*given, len(x))
-        yield ModelInputs(len(x), scaled_chunks(x, y, schema, weights))
+                weights = read_file_weights(self.data, len(x))
+        yield ModelInputs(len(x), scaled_chunks(x, y, schema), weights=weights)
 
 
 def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedArray | None]:
@@ -101,17 +99,20 @@ def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedA
     return x, npz.NamedArray(str(file), idx.read_idx(file, 1))
 
 
+def read_file_weights(data: Any, rows: int) -> Floats | None:
+    """Return the sample weights that go with the result of `read_arrays`, if an .npz file has any."""
+    is_npz = isinstance(data, Path) and data.suffix.lower() == ".npz"
+    given = npz.read_weights(data, PREFERRED_SPLITS) if is_npz else None
+    return None if given is None else npz.check_weights(*given, rows)
+
+
 def scaled_chunks(
-    x: RawFeatures, y: Labels | None, schema: Schema, weights: Floats | None = None
+    x: RawFeatures, y: Labels | None, schema: Schema
 ) -> Iterator[tuple[Encoded, Labels | None]]:
     """Yield the features ``x`` in chunks, scaled as the model expects, with their labels ``y``."""
     for start in range(0, len(x), CHUNK_ROWS):
         rows = slice(start, start + CHUNK_ROWS)
-        part = None if weights is None else weights[rows]
-        yield (
-            Encoded(scale_rows(x[rows], schema, start), None, part),
-            None if y is None else y[rows],
-        )
+        yield Encoded(scale_rows(x[rows], schema, start)), None if y is None else y[rows]
 
 
 def scale_rows(raw: npt.NDArray[Any], schema: Schema, first_row: int = 0) -> Floats:

@@ -56,16 +56,21 @@ def lists_classes(columns: Iterable[pa.Array]) -> bool:
     """Return True if the batches of a label column hold lists of classes, such as ["big", "old"].
 
     Lists of 0 and 1 that all have one length are instead the rows of an indicator matrix, which has a
-    position for each class.
+    position for each class. So are lists that repeat a number, if they meet one of those conditions.
+    A matrix with a short row, or with -1 and 1, is then refused, and is not taken for two classes.
     """
     lengths: set[int] = set()
+    binary, repeats = True, False
     for column in columns:
         if not pa.types.is_list(column.type):
             return False
         lengths.update(pc.unique(pc.list_value_length(column)).drop_null().to_pylist())
-        if len(lengths) > 1 or pa.types.is_string(column.type.value_type) or not is_binary(column):
+        binary = binary and is_binary(column)
+        if pa.types.is_string(column.type.value_type) or (len(lengths) > 1 and not binary):
             return True
-    return lengths == {1}
+        items = pa.table({"row": _item_rows(column), "item": pc.list_flatten(column)})
+        repeats = repeats or len(items.group_by(["row", "item"]).aggregate([])) < len(items)
+    return not repeats and (not binary or len(lengths) > 1 or lengths == {1})
 
 
 def is_binary(column: pa.Array) -> bool:

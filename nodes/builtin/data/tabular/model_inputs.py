@@ -27,6 +27,7 @@ from nodes.builtin.data.tabular.selection import (
     has_names,
     match_columns,
     match_weights,
+    order_labels,
 )
 from nodes.errors import DataError
 from paramserver.base import Doubles, echo, pluralize
@@ -100,7 +101,7 @@ def read_as_trained(
         absent = [name for name in known.labels if name not in source.names]
         name = f" {absent[0]!r}" if any(absent) and known.named and options.label is None else ""
         raise DataError(f"{source.name}: has no label column{name}, which evaluation requires")
-    labels = found if options.labeled else ()
+    labels = order_labels(source, found, schema.output_names) if options.labeled else ()
     weights = match_weights(source, known) if labels else None
     if labels and known.sample_weight is not None and weights is None:
         echo(f"{source.name}: has no sample weights, so all rows count equally")

@@ -186,6 +186,19 @@ def match_columns(
     return expected, found if present.difference(expected).issuperset(found) else ()
 
 
+def order_labels(
+    data: TabularData, labels: Sequence[str], outputs: Sequence[str]
+) -> tuple[str, ...]:
+    """Put each label column that is named like one of a model's ``outputs`` in that output's place.
+
+    The other columns fill the remaining places in their order.
+    """
+    if not data.named or len(labels) != len(outputs):
+        return tuple(labels)
+    others = (name for name in labels if name not in outputs)
+    return tuple(name if name in labels else next(others) for name in outputs)
+
+
 def has_names(data: TabularData) -> bool:
     """Return False if the columns are only numbered, as pandas numbers them by default."""
     return list(data.names) != [str(number) for number in range(len(data.names))]

@@ -10,20 +10,21 @@ from typing import Any
 
 import duckdb
 
-from nodes.builtin.data.arrays.source import read_arrays
+from nodes.builtin.data.arrays.source import read_arrays, read_file_weights
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.interface import InputOptions, ModelInputs, Preparation, Source
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.readers.in_memory import is_frame, is_sparse_matrix
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
-from nodes.builtin.data.schema import Schema, TabularSchema
+from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.in_memory import (
     dicts_to_columns,
     matrix_to_arrow,
     rows_to_columns,
     sparse_rows,
+    to_arrow,
     with_labels,
 )
 from nodes.builtin.data.tabular.model_inputs import (
@@ -70,7 +71,7 @@ class TabularSource(Source):
             options = replace(options, config=config)
         reading = reading_as_trained(known, options.config)
         reading = replace(reading, inference=True, keep_empty_rows=not labeled)
-        path = data if isinstance(data, Path) else None
+        path, weights = data if isinstance(data, Path) else None, None
         with contextlib.ExitStack() as stack:
             # A program that predicts on frames with further columns need not hear of them in each call.
             with suppress_echo(path is None):
@@ -79,9 +80,10 @@ class TabularSource(Source):
                 else:
                     if path is not None:
                         x, y = read_arrays(path, labeled=labeled)
+                        weights = read_file_weights(path, len(x.values)) if labeled else None
                         data, path = x.values if y is None else (x.values, y.values), None
                     if known is not None:
-                        data, options = _to_frame(data, known, options)
+                        data, options = _to_frame(data, schema, options)
                     elif options.named_inputs:
                         data = _inputs_to_frame(data, labeled=labeled)
                     name = str(self.data) if isinstance(self.data, Path) else "data"
@@ -89,7 +91,7 @@ class TabularSource(Source):
                 inputs = stack.enter_context(
                     read_as_trained(source, schema, options, ImagePaths(path))
                 )
-            yield inputs
+            yield inputs._replace(weights=weights)
 
 
 def _inputs_to_frame(data: Any, *, labeled: bool) -> Any:
@@ -101,11 +103,13 @@ def _inputs_to_frame(data: Any, *, labeled: bool) -> Any:
     return x if y is None else with_labels(x, y)[0]
 
 
-def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[Any, InputOptions]:
+def _to_frame(data: Any, schema: Schema, options: InputOptions) -> tuple[Any, InputOptions]:
     """Convert in-memory input, such as a list of rows or a pair ``(x, y)``, to named columns.
 
     The options are returned too. For a pair, their ``label`` names the columns that hold ``y``.
     """
+    known = schema.tabular
+    assert known is not None
     x, y = data if options.labeled and not is_frame(data) else (data, None)
     if isinstance(x, Mapping) and not known.named:
         raise DataError("the model was trained without column names: pass an array of rows")
@@ -121,5 +125,8 @@ def _to_frame(data: Any, known: TabularSchema, options: InputOptions) -> tuple[A
             x = {**x, column: sparse_rows(column, rows)}
     if y is None:
         return x, options
-    frame, label = with_labels(x, y, known.labels if known.named else ("label",))
+    names = known.labels if known.named else ("label",)
+    if is_frame(y) and set(to_arrow(y).column_names) == set(schema.output_names):
+        names = schema.output_names  # the model may have been trained on lists of these classes
+    frame, label = with_labels(x, y, names)
     return frame, replace(options, label=label)

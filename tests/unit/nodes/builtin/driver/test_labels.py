@@ -212,3 +212,35 @@ def test_labels_that_do_not_suit_the_task_are_refused(
     columns = {"x": range(30), "a": [0, 1] * 15, "b": [0, 1, 2] * 10, "tags": [["p"], ["q"]] * 15}
     with pytest.raises(UserError, match=message):
         task_of(write_rows(tmp_path / "rows.jsonl", columns), **keys)
+
+
+@pytest.mark.parametrize("label", [["width", "height"], ["big", "old"], "tags"])
+def test_evaluation_matches_label_columns_by_name(
+    tmp_path: Path, rng: np.random.Generator, label: Any
+) -> None:
+    x = rng.normal(size=ROWS)
+    columns = {"x": x, "width": x, "height": 100 - x, "big": x > 0, "old": x < -1}
+    columns["tags"] = [["big"] * int(one > 0) + ["old"] * int(one < -1) for one in x]
+    path = write_rows(tmp_path / "rows.jsonl", columns)
+    model, _ = fit(path, 5, data__label=label, data__columns=["x"])
+    swapped = ["old", "big"] if label == "tags" else label[::-1]
+    pair = pa.table({"x": x}), pa.table({name: columns[name] for name in swapped})
+    expected = paramserver.evaluate(model, path, device="numpy")["loss"]
+    assert paramserver.evaluate(model, path, label=swapped, device="numpy")["loss"] == expected
+    assert paramserver.evaluate(model, pair, device="numpy")["loss"] == expected
+
+
+@pytest.mark.parametrize(
+    ("rows", "message"),
+    [
+        ([[1, 0, 1], [0, 0, 1], []], "has 0 targets, not 3"),
+        ([[1, 1], [0, 1], [1]], "has 1 targets, not 2"),
+        ([[1, -1, 1], [-1, -1, 1], [1, 1, 1]], "needs 0 or 1"),
+    ],
+)
+def test_a_faulty_indicator_matrix_is_not_taken_for_lists_of_classes(
+    tmp_path: Path, rows: list[list[int]], message: str
+) -> None:
+    path = write_rows(tmp_path / "rows.jsonl", {"x": np.arange(30) / 7, "tags": rows * 10})
+    with pytest.raises(UserError, match=message):
+        task_of(path, data__task="multilabel")

@@ -92,8 +92,10 @@ def test_only_training_and_evaluation_read_the_column(
     np.testing.assert_array_equal(model.predict(path), predictions)
     assert served(model, [[x[0]]]) == [{"y": predictions[0, 0]}]
     errors = np.abs(predictions[:, 0] - y)
+    np.savez(arrays := tmp_path / "rows.npz", x=x[:, None], y=y, sample_weight=w)
     for metrics, weights in [
         (tested, w),
+        (paramserver.evaluate(model, arrays, device="numpy"), w),
         (paramserver.evaluate(model, path, device="numpy"), w),
         (paramserver.evaluate(model, (x[:, None], y), device="numpy"), None),
         (paramserver.evaluate(model, (x[:, None], y), sample_weight=w, device="numpy"), w),
