@@ -86,8 +86,9 @@ class SparkOutputs:
         values = self._model.postprocess(outputs).astype(np.float64)
         if not self.classes:
             return [pa.array(values[:, 0]) if values.shape[1] == 1 else _lists(values)]
-        labels = self._model.class_labels
-        slots = labels if len(labels) < len(self.classes) else np.arange(len(labels))
+        labels = self._model.class_labels  # they are unsorted if fine-tuning has added some
+        indexed = labels.dtype.kind == "i" and self.classes == list(range(len(self.classes)))
+        slots = labels if indexed else np.arange(len(labels))
         probability = np.zeros((len(outputs), len(self.classes)))
         probability[:, slots] = values
         # Not the logits: Spark ranks rows by one element, and a logit means nothing by itself.

@@ -68,3 +68,11 @@ def test_predictions_are_labels_and_small_labels_index_the_probabilities(
     np.testing.assert_array_equal(probability[:, present], model.predict({"x": x}))
     np.testing.assert_allclose(np.exp(raw), probability, atol=1e-6)
     np.testing.assert_array_equal(prediction, np.array(classes)[probability.argmax(axis=1)])
+
+
+def test_classes_need_not_be_sorted(tmp_path: Path) -> None:
+    table = {"x": np.linspace(-3, 3, 30), "y": [0, 1, 2] * 10}
+    model = build_model(tmp_path, csv_text(table), class_names=["1", "2", "0"])
+    (found,) = SparkOutputs(model).predict(pa.record_batch(table), [])
+    assert found.field("prediction").to_pylist() == model.predict_classes(table).tolist()
+    assert found.field("probability").to_pylist() == model.predict(table)[:, [2, 0, 1]].tolist()
