@@ -144,8 +144,11 @@ class Pretrained:
 
     def _same_label(self, labels: Iterable[str]) -> bool:
         """Return True unless the model and the data name different label columns."""
-        old, new = self.schema.tabular.labels if self.schema.tabular else (), tuple(labels)
-        return set(old) == set(new) or not {old, new}.isdisjoint({(), (DEFAULT_LABEL,)})
+        known, new = self.schema.tabular, tuple(labels)
+        if known is None or not new or set(known.labels) == set(new):
+            return True
+        # The default name can stand for any label, but not for another column of the old data.
+        return (DEFAULT_LABEL,) in (known.labels, new) and set(new).isdisjoint(known.names)
 
 
 def _by_name(columns: Any, names: tuple[str, ...]) -> Any:

@@ -245,8 +245,10 @@ def _scaled_differently(base: Schema, schema: Schema) -> list[str]:
     """Return which of "features" and "targets" have another scale in the data than in the model."""
     if schema.tabular is None:
         features = base.tabular is not None or base.transform != schema.transform
-    else:  # preparing the data has reported each column
+    elif schema.inherited:  # preparing the data has reported each column
         features = base.tabular is None and base.features != schema.features
+    else:  # a `Dataset` that was prepared without the model
+        features = base.tabular is None or base.tabular.pipeline != schema.tabular.pipeline
     targets = base.task == schema.task and base.target != schema.target
     return ["features"] * features + ["targets"] * targets
 

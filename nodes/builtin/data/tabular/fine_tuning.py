@@ -47,7 +47,7 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
 
     The data need not have the columns that were dropped or split by. Label columns keep the model's
     order. A model with named inputs, such as an imported one, gets the columns of those names.
-    If the data has the model's column of sample weights, they apply again.
+    If the data has the model's column of sample weights, they apply again unless the user drops it.
 
     Raises:
         DataError: A column that the model reads is absent, and the user has not dropped it. Or a
@@ -75,8 +75,11 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     reordered = known.named and set(find_labels(source, config.label)) == set(known.labels)
     label = known.labels if reordered and len(known.labels) > 1 else config.label
     weights = config.sample_weight
-    if weights is None and (found := match_weights(source, known)) is not None:
-        weights = found if source.named else int(found)
+    if weights is None and known.sample_weight is not None:
+        if (found := match_weights(source, known)) is None:
+            echo(f"{source.name}: has no sample weights, so all rows count equally")
+        elif found not in map(str, drop) or not base.changed(config, "drop"):
+            weights = found if source.named else int(found)
     keys: dict[str, object] = {"drop": drop, "label": label, "sample_weight": weights}
     for key in COLUMN_KEYS:  # the command line cannot unset an inherited key
         name = getattr(config, key)

@@ -341,6 +341,10 @@ class _TrainingRows:
         names = target.encoder.names if target.encoder is not None else ()
         if config.task == "multilabel" and source.named and len(target.names) > 1:
             names = target.names
+        elif config.task == "multilabel" and not names and self.base is not None:
+            old = self.base.schema  # the positions of an indicator matrix are that model's classes
+            same = (old.task, old.outputs) == (config.task, target.outputs)
+            names = old.class_names if same else ()
         return Schema(
             config.task,
             (pipeline.width,),

@@ -195,3 +195,47 @@ def test_features_of_a_dense_layer_without_bias_are_matched_by_name(base: Traine
     assert "randomly initialized: none" in line
     weight = without.model.layout[0].span
     np.testing.assert_array_equal(without.weights[weight], with_bias.weights[weight])
+
+
+@pytest.mark.parametrize(("old", "new"), [("label", "load"), ("load", "label")])
+def test_a_column_named_label_is_not_every_label(tmp_path: Path, old: str, new: str) -> None:
+    table = pumps(0, ["west", "east"], ["b", "c"])
+    table["label"] = table.pop("state")
+    tasks = {"label": "classification", "load": "regression"}
+    base = build_model(tmp_path, csv_text(table), label=old, task=tasks[old])
+    flags = {"model.weights": str(base.path), "data.label": new}
+    assert (
+        load_recipe(tmp_path / "train.csv", flags=flags, environ={}).config.data.task == tasks[new]
+    )
+
+
+def test_an_indicator_matrix_has_the_classes_of_the_model(tmp_path: Path) -> None:
+    x = np.arange(40) / 7
+    table = {"x": x, "1": 1 * (x > 2), "2": 1 * (x > 4)}
+    base = build_model(tmp_path, csv_text(table), label=["1", "2"], task="multilabel", header=True)
+    rows = "".join(json.dumps({"x": one, "label": [1, 0]}) + "\n" for one in x)
+    keys = {"label": "label", "task": "multilabel"}
+    data = load_text(tmp_path / "later.jsonl", rows, read_pretrained(base.path), **keys)
+    assert data.class_names == ("1", "2")
+
+
+def test_sample_weights_are_inherited_unless_dropped(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plain = pumps(0, ["west", "east"], ["b", "c"])
+    table = {"w": [1, 9] * 60, **plain}
+    base = build_model(tmp_path, csv_text(table), sample_weight="w")
+    assert start(base, table)[1].train.weighted
+    unweighted = start(base, table, drop=["w"])[1]
+    assert not unweighted.train.weighted
+    assert feature_names(unweighted.schema) == feature_names(base.schema)
+    start(base, plain)
+    assert "has no sample weights" in capsys.readouterr().err
+
+
+def test_a_table_that_was_prepared_without_the_model_is_reported(base: TrainedModel) -> None:
+    later = csv_text(pumps(1, ["north", "south", "west"], ["b", "c", "d"]))
+    data = load_text(base.path.with_name("later.csv"), later)
+    model = Model.for_dataset(ModelConfig.model_validate(NETWORK), data)
+    line = warm_start(model, base.path, model.initial_weights(0), data.schema)
+    assert "the features are scaled differently" in line
