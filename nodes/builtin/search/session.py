@@ -23,6 +23,7 @@ from nodes.builtin.search.space import Space, count_points, grid_point, probe_po
 from nodes.builtin.search.variants import (
     TrialRecipes,
     check_keys,
+    choose_pruning,
     override,
     resumed_recipe,
     with_validation,
@@ -114,6 +115,7 @@ class SearchSession:
         if metric in EPOCH_METRICS:
             recipe = override(recipe, {"early_stopping.metric": metric})
         _check_recipe(recipe, space, metric)
+        prune = choose_pruning(recipe, space, prune, chosen)
         recipe = with_validation(with_peer_per_gpu(recipe))
         workers = recipe.cluster.max_workers or recipe.cluster.worker_count
         variants = TrialRecipes(recipe, workers, metric)
@@ -121,7 +123,6 @@ class SearchSession:
         every = (grid_point(space, index) for index in range(count))
         for point in every if count == size else probe_points(space):
             variants.build(point)
-        prune = prune if prune is not None else chosen != "grid"
         data = variants.dataset.fingerprint()
         settings = Settings(
             recipe.dump_explicit(), space, chosen, count, prune, workers, data, variants.metric

@@ -110,6 +110,22 @@ def check_keys(recipe: Recipe, keys: Iterable[str], metric: str | None = None) -
             )
 
 
+def choose_pruning(recipe: Recipe, keys: Iterable[str], prune: bool | None, sampler: str) -> bool:
+    """Return whether to prune trials; ``prune`` is the user's choice, if there is one.
+
+    Raises:
+        UserError: Pruning would compare losses that one of the searched ``keys`` defines.
+    """
+    defining = [key for key in keys if _is_within(key, LOSS_KEYS)]
+    if not defining or recipe.early_stopping.metric != "loss":
+        return prune if prune is not None else sampler != "grid"
+    if prune:
+        raise UserError(
+            f"--prune: compares the trials' losses, but --over {defining[0]} changes the loss itself"
+        )
+    return False
+
+
 def _is_within(key: str, sections: Iterable[str]) -> bool:
     return any(f"{key}.".startswith(f"{section}.") for section in sections)
 

@@ -9,7 +9,7 @@ from nodes.builtin.search.ranking import find_dense_only_keys, find_idle_keys, i
 from nodes.builtin.search.records import Settings, Trial
 from nodes.builtin.search.space import Range
 from nodes.builtin.search.study import Study
-from nodes.builtin.search.variants import TrialRecipes, check_keys, with_validation
+from nodes.builtin.search.variants import TrialRecipes, check_keys, choose_pruning, with_validation
 from paramserver.errors import UserError
 
 
@@ -44,3 +44,11 @@ def test_a_key_is_idle_if_it_matters_in_no_combination() -> None:
 
 def test_a_dense_model_is_reached_by_every_key() -> None:
     assert not find_dense_only_keys(load_recipe("iris", environ={}).config, ["train.l1"])
+
+
+def test_different_losses_prune_no_trial() -> None:
+    recipe = load_recipe("iris", environ={}).config
+    assert choose_pruning(recipe, ["train.l1"], None, "tpe")
+    assert not choose_pruning(recipe, ["train.l1", "model.loss"], None, "tpe")
+    with pytest.raises(UserError, match="--prune: .* train.class_weights"):
+        choose_pruning(recipe, ["train.class_weights"], True, "tpe")
