@@ -108,3 +108,22 @@ def test_a_fit_leaves_nothing_behind(
 def test_settings_are_never_ignored(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Regressor(epochs=1, settings=settings).fit(np.eye(4), np.arange(4))
+
+
+@pytest.mark.parametrize("frame", [np.asarray, pd.DataFrame])
+def test_settings_name_the_classes_by_their_labels(frame: Any) -> None:
+    x, y = frame(np.tile(np.eye(2), (40, 1))), np.repeat([1, 2], 40)
+    settings = {"train.class_weights": {"1": 9.0}}
+    fitted = Classifier((), epochs=30, learning_rate=0.05, settings=settings, random_state=0)
+    assert fitted.fit(x, y).predict_proba(x)[:, 0] == pytest.approx(0.9, abs=0.07)
+
+
+@pytest.mark.parametrize("labels", [["a", "a "], ["", "NA"], ["1.50", "NA"], ["TRUE", "true"]])
+def test_labels_that_a_file_would_merge_stay_apart(labels: list[str]) -> None:
+    x, y = pd.DataFrame(np.tile(np.eye(2), (20, 1))), labels * 20
+    assert Classifier((), epochs=20, learning_rate=0.1, random_state=0).fit(x, y).score(x, y) == 1
+
+
+def test_a_matrix_of_other_numbers_than_0_and_1_is_refused() -> None:
+    with pytest.raises(ValueError, match="only 0 and 1"):
+        Classifier().fit(pd.DataFrame(np.eye(2)), [[1, -1], [-1, 1]])

@@ -17,6 +17,7 @@ from sklearn.utils import check_array, check_consistent_length, check_random_sta
 from sklearn.utils.multiclass import check_classification_targets, is_multilabel
 from sklearn.utils.validation import check_is_fitted, column_or_1d, validate_data
 
+from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.readers.in_memory import is_sparse_matrix
 from nodes.builtin.driver.in_process import train_in_process
 from paramserver.base import Doubles
@@ -44,7 +45,7 @@ class Estimator(BaseEstimator):
         random_state: The run's seed, or a `numpy.random.RandomState` from which it is drawn.
 
     Attributes:
-        model_: The `paramserver.TrainedModel`. A classifier's classes are indices into ``classes_``.
+        model_: The `paramserver.TrainedModel`. A classifier's classes are in the order of ``classes_``.
         n_features_in_: The number of columns of ``X``.
         feature_names_in_: Their names, if ``X`` was a data frame.
     """
@@ -149,6 +150,8 @@ class Classifier(ClassifierMixin, Estimator):
         X, y = self._validate(X, y)
         self._indicator_type = y.dtype if is_multilabel(y) else None
         if self._indicator_type is not None:
+            if not np.isin(y, (0, 1)).all():
+                raise ValueError("y has several columns, so it must have only 0 and 1")
             self.classes_ = np.arange(y.shape[1])
             return self._fit(X, y.astype(np.float64), sample_weight, {"data.task": "multilabel"})
         y = column_or_1d(y, warn=True)
@@ -158,8 +161,12 @@ class Classifier(ClassifierMixin, Estimator):
         counted = indices[weighted] if weighted.shape == indices.shape else indices
         if len(np.unique(counted)) == 1:
             raise ValueError("y has only one class, and a classifier needs two or more")
-        keys = {"data.task": "classification", "data.classes": len(self.classes_)}
-        return self._fit(X, indices, sample_weight, keys)
+        # Settings such as `train.class_weights` and `model.weights` refer to the classes by name.
+        names = [str(label_key(str(label))) for label in self.classes_]
+        if len(set(names) - {""}) < len(names):  # such as "a" and "a ", which training would merge
+            names = [f"class {index}" for index in range(len(names))]
+        keys = {"data.task": "classification", "data.class_names": names}
+        return self._fit(X, np.array(names)[indices], sample_weight, keys)
 
     def predict_proba(self, X: Any) -> Doubles:
         """Return the probability of each class, [rows, classes]."""
