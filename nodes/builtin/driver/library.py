@@ -289,6 +289,8 @@ def evaluate(
 ) -> dict[str, object]:
     """Evaluate a trained model on labeled data.
 
+    Values that are unlike those in training, and rows that are left out, are counted on stderr.
+
     Args:
         model: A model, or a path that `paramserver.load` accepts.
         data: A file or a data frame of labeled rows, or ``(x, y)``; defaults to the test split of
@@ -313,7 +315,7 @@ def evaluate(
         ```
     """
     trained = model if isinstance(model, TrainedModel) else load(model)
-    with reporting(progress=False):
+    with reporting(progress=True):
         return evaluate_model(
             trained,
             data,
@@ -322,4 +324,5 @@ def evaluate(
             header=header,
             sql=sql,
             device=device,
+            progress=False,
         )

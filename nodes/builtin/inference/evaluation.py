@@ -27,7 +27,7 @@ from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.errors import DataError
 from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
-from paramserver.base import Doubles, Floats, echo, open_file, pluralize
+from paramserver.base import Doubles, Floats, echo, open_file, pluralize, suppress_echo
 from paramserver.checkpoint import Bucket, ObjectUrl
 from paramserver.config import MAX_DOCUMENT_BYTES
 from paramserver.errors import UserError
@@ -52,6 +52,7 @@ def evaluate_model(
     sql: str | None = None,
     device: str = "auto",
     data_root: Path | None = None,
+    progress: bool = True,
 ) -> dict[str, object]:
     """Compute the metrics of a trained model on labeled data.
 
@@ -64,6 +65,7 @@ def evaluate_model(
         sql: A query over tabular data. The query in the model's recipe is never run.
         device: Device selector, as for ``--device``.
         data_root: Overrides the recipe's ``data.root`` when `data` is None.
+        progress: If False, only the notes about ``data`` are printed, such as its unusual values.
 
     Returns:
         ``model``, ``data``, ``device``, ``task``, ``rows``, ``warnings``, and the metrics of
@@ -81,7 +83,8 @@ def evaluate_model(
             in_memory = "a data frame" if is_frame(data) else "arrays"
             description = str(data) if isinstance(data, str | Path) else in_memory
         else:
-            dataset = _load_recipe_dataset(trained, data_root, sql)
+            with suppress_echo(not progress):
+                dataset = _load_recipe_dataset(trained, data_root, sql)
             inputs = InputBatches(len(dataset.test), _batches(dataset, dataset.test))
             description = f"the test split of {dataset.name}"
         given = inputs.weights
@@ -91,11 +94,13 @@ def evaluate_model(
             )
         if given is not None:
             inputs = replace(inputs, batches=_with_weights(inputs.batches, given))
-        forward, name = stack.enter_context(open_forward(device, trained))
-        echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
+        with suppress_echo(not progress):
+            forward, name = stack.enter_context(open_forward(device, trained))
+            echo(f"evaluating {trained!r} on {pluralize(inputs.rows, 'row')}: {description}")
         batches = trained.run_batches(inputs, forward)
-        shown = with_row_progress(batches, inputs.rows, lambda batch: len(batch[0]))
-        state = _accumulate(schema, shown, inputs.rows)
+        if progress:
+            batches = with_row_progress(batches, inputs.rows, lambda batch: len(batch[0]))
+        state = _accumulate(schema, batches, inputs.rows)
     metrics = compute_metrics(schema, state)
     train = trained.recipe.get("train")
     weighted = isinstance(train, dict) and train.get("class_weights") is not None

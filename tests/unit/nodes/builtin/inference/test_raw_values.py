@@ -267,3 +267,13 @@ def test_another_time_zone_is_reported_if_only_a_query_reads_it(
     later, base = csv_text({"time": times, "y": Y}), Pretrained(model.schema)
     load_text(tmp_path / "later.csv", later, base, sql=query, **REGRESSION)
     assert "another time zone" in capsys.readouterr().err
+
+
+def test_evaluation_in_python_reports_unusual_values_and_nothing_else(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = build_model(tmp_path, csv_text({"city": ["Lima", "Oslo"] * 20, "y": Y}), **REGRESSION)
+    capsys.readouterr()
+    paramserver.evaluate(model, {"city": ["oslo", "Oslo"], "y": [1, 2]}, device="numpy")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "'city' (1 row, such as 'oslo')" in line
