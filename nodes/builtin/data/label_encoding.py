@@ -39,6 +39,13 @@ class LabelEncoder:
         self._codes: dict[LabelKey, int] = {
             label_key(name): code for code, name in enumerate(names)
         }
+        for code, name in enumerate(
+            names
+        ):  # a stored boolean is "True", and a CSV file has its own
+            if name.lower() in ("false", "true"):
+                self._codes = (
+                    dict.fromkeys((name.lower(), name.title(), name.upper()), code) | self._codes
+                )
         if accept_indices and not any(name.lstrip("+-.")[:1].isdecimal() for name in names):
             self._codes |= {code: code for code in range(len(names))}
 

@@ -28,7 +28,7 @@ from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
-from nodes.builtin.data.pipeline.inference import infer_formats
+from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
 from nodes.builtin.data.pipeline.inputs import is_string, plain_array
 from nodes.builtin.data.pipeline.values import Ints
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
@@ -239,9 +239,13 @@ class _TrainingRows:
             data.batches(),
             data.categorical.intersection(features),
         )
-        self._split_column = (
-            None if split_by is None else SplitColumn.infer(split_by, config, sample, self.formats)
-        )
+        self._split_column = None
+        if split_by is not None:
+            # The new rows may not show whether the day or the month comes first.
+            known = base.schema.tabular if base and split_by in features else None
+            inputs = load_pipeline(known).inputs if known else ()
+            dates = {one.name: InferredType(one) for one in inputs if one.kind == "date"}
+            self._split_column = SplitColumn.infer(split_by, config, sample, self.formats | dates)
         self.leak = find_split_leak(sample, label_columns, self.formats, config)
         del sample  # the passes below need the memory
         classes = partial(_find_classes, data, label_columns[0], config, base)

@@ -239,3 +239,19 @@ def test_a_table_that_was_prepared_without_the_model_is_reported(base: TrainedMo
     model = Model.for_dataset(ModelConfig.model_validate(NETWORK), data)
     line = warm_start(model, base.path, model.initial_weights(0), data.schema)
     assert "the features are scaled differently" in line
+
+
+def test_booleans_in_another_spelling_are_no_new_classes(tmp_path: Path) -> None:
+    base = build_model(tmp_path, csv_text(pumps(0, ["west"], ["False", "True"])))
+    _, data, _ = start(base, pumps(0, ["west"], ["true", "TRUE"]))
+    assert (data.class_names, {*data.train.labels()}) == (("False", "True"), {1})
+
+
+def test_times_are_split_in_the_format_of_the_model(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    table = pumps(0, ["west"], ["b", "c"])
+    days = [f"{n % 28 + 1:02}/03/2024" for n in range(120)]
+    base = build_model(tmp_path, csv_text({"day": days, **table}), split_by_time="day")
+    start(base, {"day": ["12/01/2025"] * 96 + ["01/02/2025"] * 24, **table})
+    assert "test from 2025-02-01" in capsys.readouterr().err
