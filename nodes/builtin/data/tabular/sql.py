@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
@@ -22,7 +23,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
-from paramserver.base import echo
+from paramserver.base import echo, pluralize
 
 MAIN_TABLE = "data"
 SAMPLE_ROWS = 50_000
@@ -55,7 +56,8 @@ class Query:
     Attributes:
         date_formats: The format of each column of dates in ``main``, once the query has run.
         date_zones: The time zones of those that the query names: those of training, if they are known.
-        unusual: Lines that count the dates in other time zones than those of training.
+        unusual: Lines that count the dates in other time zones than those of training. For
+            prediction, they also say if the result's rows do not line up with those of ``main``.
 
     Raises:
         DataError: The query is invalid or not reproducible, or names a missing file.
@@ -71,7 +73,7 @@ class Query:
         options: ReadOptions,
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
-        self._sql, self.main = sql, main
+        self._sql, self.main, self._options = sql, main, options
         self._scratch, self.date_formats = options.scratch, dict(options.date_formats)
         self.date_zones, self.unusual = dict(options.date_zones), list[str]()
         self._nodes = _parse(sql)
@@ -128,13 +130,17 @@ class Query:
                         zoned += _load(connection, name, data, days)
                         if name == MAIN_TABLE:
                             self._check_zones(data)
+                            given = data.rows
                 connection.execute("SELECT setseed(0)").fetchall()
                 connection.execute("SET enable_progress_bar = false")
                 connection.execute(
                     "SET enable_external_access = false; SET lock_configuration = true"
                 )
                 names = columns = unique_names(connection.sql(self._sql).columns)
-                for batch in database.stream(connection, self._sql):
+                ordered = self._in_input_order(connection) if self._options.inference else self._sql
+                rows = 0
+                for batch in database.stream(connection, ordered or self._sql):
+                    rows += len(batch)
                     fields = zip(columns, batch.schema.types, strict=True)
                     leaves = find_leaves(self.name, fields, flatten=True)
                     names = tuple(leaves)
@@ -147,7 +153,31 @@ class Query:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:
                 raise DataError(f"data.sql: {database.summarize(error)}") from None
+        if self._options.keep_empty_rows and (rows != given or ordered is None):  # in prediction
+            problem = "an order that only ORDER BY would fix"
+            problem = problem if rows == given else f"{pluralize(rows, 'row')} instead of {given:,}"
+            self.unusual.append(f"the predictions are for the query's result, which has {problem}")
         return names, spool
+
+    def _in_input_order(self, connection: duckdb.DuckDBPyConnection) -> str | None:
+        """Return the query with its rows in the order of ``main``, or None if that is impossible.
+
+        A prediction is matched with its row only by position, and a join or a window reorders the
+        rows. A query that has its own ORDER BY keeps it.
+        """
+        [select] = (node["node"] for node in self._nodes[0]["statements"])
+        has_order = any(one["type"] == "ORDER_MODIFIER" for one in select["modifiers"])
+        if has_order or not any(map(_may_reorder, self._nodes)):
+            return self._sql
+        if "rowid" not in map(str.lower, self.main.names):  # such a column hides DuckDB's own
+            for node in _nodes(select.get("from_table")):
+                if node.get("table_name", "").lower() == MAIN_TABLE:
+                    table = database.identifier(node["alias"] or MAIN_TABLE)
+                    query = f"{self._sql.rstrip().rstrip(';')}\nORDER BY {table}.rowid"
+                    with contextlib.suppress(duckdb.Error):  # as in a subquery or with GROUP BY
+                        connection.sql(query)
+                        return query
+        return None
 
     def _check_zones(self, data: ParsedRows) -> None:
         """Fill in `date_zones` and `unusual`: `hour(time)` hides a change of zone from the pipeline."""
@@ -260,6 +290,17 @@ def _find_files(nodes: list[dict[str, Any]]) -> list[str]:
                     "reproduced: use a constant, such as DATE '2024-01-31'"
                 )
     return sorted(files)
+
+
+def _may_reorder(node: dict[str, Any]) -> bool:
+    """Return True if a node of a query's syntax tree may change the order of rows."""
+    return bool(
+        node.get("type") in ("JOIN", "DISTINCT_MODIFIER", "SET_OPERATION_NODE")
+        or node.get("class") in ("WINDOW", "SUBQUERY")
+        or node.get("orders")
+        or node.get("group_expressions")
+        or node.get("aggregate_handling") == "FORCE_AGGREGATES"  # GROUP BY ALL
+    )
 
 
 def _defined_names(nodes: list[dict[str, Any]]) -> set[str]:

@@ -103,7 +103,7 @@ class TabularData:
 
     @property
     def unusual(self) -> Sequence[str]:
-        """Lines about the values in a query's input that are unlike those in training."""
+        """What the user should know about a query that has run; see `Query.unusual`."""
         return getattr(self._origin, "unusual", ())
 
     def first_values(self, name: str) -> pa.Array | None:

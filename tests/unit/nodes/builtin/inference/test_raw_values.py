@@ -277,3 +277,36 @@ def test_evaluation_in_python_reports_unusual_values_and_nothing_else(
     paramserver.evaluate(model, {"city": ["oslo", "Oslo"], "y": [1, 2]}, device="numpy")
     (line,) = capsys.readouterr().err.splitlines()
     assert "'city' (1 row, such as 'oslo')" in line
+
+
+@pytest.mark.parametrize(
+    ("rest", "rows", "note"),
+    [
+        ("data LEFT JOIN 'ages.csv' USING (id);", [0, 1, 2, 3], None),
+        ("'ages.csv' RIGHT JOIN data d USING (id) -- all", [0, 1, 2, 3], None),
+        ("(SELECT *, if(id < 500, id / 10, NULL) AS age FROM data)", [0, 1, 2, 3], None),
+        ("data LEFT JOIN 'ages.csv' USING (id) ORDER BY id", [2, 3, 0, 1], None),
+        ("data JOIN 'ages.csv' USING (id)", [0, 2, 3], "3 rows instead of 4"),
+        ("(FROM data LEFT JOIN 'ages.csv' USING (id))", None, "ORDER BY"),
+    ],
+)
+def test_the_predictions_for_a_query_line_up_with_the_rows(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], rest: str, rows: Any, note: str | None
+) -> None:
+    (tmp_path / "ages.csv").write_text(csv_text({"id": range(500), "age": np.arange(500) / 10}))
+    table = {"x": np.arange(40) / 3, "age": np.arange(40) % 7 / 2, "y": Y}
+    model = build_model(tmp_path, csv_text(table), **REGRESSION)
+    (path := tmp_path / "new.csv").write_text(csv_text({"id": [30, 999, 3, 20], "x": range(4)}))
+    found = model.predict(path, sql=f"SELECT x, age FROM {rest}")
+    notes = [line for line in capsys.readouterr().err.splitlines() if "query's result" in line]
+    assert [note in line for line in notes] == [True] * (note is not None)
+    if rows is not None:
+        expected = model.predict({"x": [0, 1, 2, 3], "age": [3, None, 0.3, 2]})
+        np.testing.assert_allclose(found, expected[rows])
+
+
+def test_a_window_keeps_the_order_of_predictions(tmp_path: Path) -> None:
+    query = "SELECT count(*) OVER (ORDER BY day) AS so_far, y FROM data"
+    model = build_model(tmp_path, csv_text({"day": range(40), "y": Y}), sql=query, **REGRESSION)
+    found = model.predict({"day": [9, 2, 5], "y": [0] * 3}, sql=query)
+    np.testing.assert_allclose(found, model.predict({"so_far": [3, 1, 2]}))
