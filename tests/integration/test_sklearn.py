@@ -17,6 +17,7 @@ from sklearn.calibration import CalibratedClassifierCV
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 from paramserver.sklearn import Classifier, Regressor
+from tests.harness.tables import build_model, csv_text
 
 
 @parametrize_with_checks([Classifier(epochs=10), Regressor(epochs=10)])
@@ -127,3 +128,10 @@ def test_labels_that_a_file_would_merge_stay_apart(labels: list[str]) -> None:
 def test_a_matrix_of_other_numbers_than_0_and_1_is_refused() -> None:
     with pytest.raises(ValueError, match="only 0 and 1"):
         Classifier().fit(pd.DataFrame(np.eye(2)), [[1, -1], [-1, 1]])
+
+
+def test_fine_tuning_is_refused(tmp_path: Path) -> None:
+    base = build_model(tmp_path, csv_text({"x": np.arange(20), "y": [0, 1] * 10}))
+    estimator = Classifier(settings={"model.weights": str(base.path)})
+    with pytest.raises(ValueError, match="trains from scratch"):
+        estimator.fit(pd.DataFrame({"x": np.arange(20)}), [0, 1] * 10)

@@ -15,7 +15,7 @@ from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.worker.backend import RecipeBackend
-from nodes.run import Peers, driver_config
+from nodes.run import Peers, driver_config, flatten
 from paramserver.base import new_identity
 from paramserver.errors import ConfigurationError
 from paramserver.monitor import RunPage
@@ -62,4 +62,9 @@ def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
             private_cache(directory / "cache"),
             _Runner(data=data, output=directory / "run", progress=False, **overrides) as runner,
         ):
+            if flatten(runner.result.settings or {}).get("model.weights") is not None:
+                # Fine-tuning relies on its notes about what differs between the model and the data.
+                raise ConfigurationError(
+                    "model.weights: an estimator trains from scratch: fine-tune with paramserver.train"
+                )
             return runner.train().model  # mapped rows outlive their file

@@ -161,7 +161,7 @@ class Classifier(ClassifierMixin, Estimator):
         counted = indices[weighted] if weighted.shape == indices.shape else indices
         if len(np.unique(counted)) == 1:
             raise ValueError("y has only one class, and a classifier needs two or more")
-        # Settings such as `train.class_weights` and `model.weights` refer to the classes by name.
+        # The setting `train.class_weights` refers to the classes by name.
         names = [str(label_key(str(label))) for label in self.classes_]
         if len(set(names) - {""}) < len(names):  # such as "a" and "a ", which training would merge
             names = [f"class {index}" for index in range(len(names))]

@@ -111,9 +111,15 @@ def assemble(
         **details: Further fields of the `Schema`.
 
     Raises:
-        DataError: The training split or the requested validation split is empty.
+        DataError: The training split or the requested validation split is empty, or ``base`` is a
+            model of a table.
         NotReady: The cache cannot be written.
     """
+    if base is not None and base.schema.tabular is not None and not base.schema.image_spans:
+        raise DataError(
+            f"{name}: model.weights was trained on a table, whose preprocessing does not apply to "
+            "arrays: pass a file or a data frame with its columns"
+        )
     classes = config.task == "classification"
     splitter = Splitter(
         name,

@@ -255,3 +255,9 @@ def test_times_are_split_in_the_format_of_the_model(
     base = build_model(tmp_path, csv_text({"day": days, **table}), split_by_time="day")
     start(base, {"day": ["12/01/2025"] * 96 + ["01/02/2025"] * 24, **table})
     assert "test from 2025-02-01" in capsys.readouterr().err
+
+
+def test_a_model_of_a_table_refuses_arrays(base: TrainedModel) -> None:
+    np.savez(path := base.path.with_name("later.npz"), x=np.eye(20), y=["b", "c"] * 10)
+    with pytest.raises(DataError, match="was trained on a table"):
+        load_dataset(DataConfig(path=path), read_pretrained(base.path))
