@@ -1,7 +1,6 @@
 import os
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
-from dataclasses import replace
 
 import pytest
 
@@ -11,7 +10,7 @@ from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
-from tests.harness.devices import ONE_QUEUE, without_inline_queue
+from tests.harness.devices import ONE_QUEUE, as_gpu, without_inline_queue
 
 # Restricts the tests to devices whose `software` string contains this.
 DEVICE_FILTER = os.environ.get("TEST_DEVICES", "")
@@ -63,7 +62,7 @@ def open_selected(select: str) -> Engine:
         with without_inline_queue():
             return open_engine(index)
     if variant:
-        return OpenCLEngine(replace(select_device(index), type="gpu"))
+        return OpenCLEngine(as_gpu(select_device(index)))
     return open_engine(select)
 
 

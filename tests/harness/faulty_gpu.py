@@ -47,7 +47,8 @@ def install(patch: Callable[[Any, str, Any], None]) -> None:
 
     def describe_as_gpu(index: int, *others: Any) -> DeviceInfo:
         info = describe(index, *others)
-        return info if index else replace(info, name=NAME, type="gpu", target="")
+        gpu = replace(info, name=NAME, type="gpu", target="", dedicated_memory=True)
+        return info if index else gpu
 
     def faulty_build(context: Any, info: DeviceInfo, text: str) -> Any:
         return build(context, info, PREFIXES.get(fault(info), "") + text)

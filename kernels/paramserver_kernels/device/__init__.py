@@ -6,6 +6,7 @@ in `paramserver_kernels.opencl`. Start reading at `selection`, and then at `devi
 - `discovery` lists the devices, and `selection` picks one according to `device.select`.
 - `probe` tests drivers and devices in a child process, whose code is in `self_test`.
 - `device` holds an open device's context and queues, and `memory` limits its allocations.
+- `transfer_queue` copies to and from a GPU through pinned memory, beside the kernels.
 - `kernel` launches kernels, and records and replays sequences of launches.
 - `programs`, `build_lock` and `cache` compile kernels once per host and cache them on disk.
 - `target_cpu`, `pip_pocl` and `thread_affinity` configure PoCL, the OpenCL driver for CPUs.

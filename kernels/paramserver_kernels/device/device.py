@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyopencl as cl
 
-from paramserver_kernels.device import programs
+from paramserver_kernels.device import programs, transfer_queue
 from paramserver_kernels.device.build_lock import build_lock
 from paramserver_kernels.device.discovery import enumerate_devices, inline_device, is_inline
 from paramserver_kernels.device.error_translation import (
@@ -73,7 +73,8 @@ class DeviceContext:
 
     A PoCL device has two queues. The regular queue runs kernels on PoCL's worker threads, and the
     inline queue runs them in the calling thread. Only one queue is active at a time, so all work runs
-    in the order in which it was enqueued. This class is not thread-safe.
+    in the order in which it was enqueued. A device with its own memory also has a `TransferQueue` for
+    large copies, which keeps that order too. This class is not thread-safe.
 
     Args:
         info: The device; its `type` decides whether the CPU or the GPU kernels are used.
@@ -102,6 +103,7 @@ class DeviceContext:
         self._build_reported = False
         self.lanes = 16 if info.type == "cpu" else 1
         self._copies: list[tuple[Any, Any]] = []
+        self._transfers: transfer_queue.TransferQueue | None = None
         self._retired: list[np.ndarray] = []
         self.last_event: Any = None
         self.recorded: list[Launch] | None = None
@@ -237,7 +239,8 @@ class DeviceContext:
     @property
     def idle(self) -> bool:
         """True if nothing was enqueued since the last `finish`."""
-        return self.last_event is None and not self._copies
+        is_copying = self._copies or (self._transfers is not None and not self._transfers.idle)
+        return self.last_event is None and not is_copying
 
     def warm_up(self, launch: Callable[[], None]) -> None:
         """Call `launch` once for each of the device's queues, and wait for it, even in a recording.
@@ -307,10 +310,23 @@ class DeviceContext:
             self._keep_alive(buffer, host)
         return buffer
 
+    def _transfers_for(self, host: np.ndarray) -> transfer_queue.TransferQueue | None:
+        """Return the transfer queue, which is opened on first use, if it is to copy `host`."""
+        info = self.info
+        if info.is_host or not info.dedicated_memory or host.nbytes < transfer_queue.MIN_BYTES:
+            return None
+        compute = self.queue_for(small=False)
+        if self._transfers is None:
+            self._transfers = transfer_queue.TransferQueue(info, compute)
+        return self._transfers
+
     def copy_in(self, buffer: Any, offset: int, host: np.ndarray) -> None:
         """Enqueue a copy from `host` to byte `offset` of a buffer."""
         self.check_not_recording()
         with self.translate_errors("copy to the device"):
+            if (transfers := self._transfers_for(host)) is not None:
+                transfers.upload(buffer, offset, host)
+                return
             # Keep the event: pyopencl blocks on the copy when its event is garbage collected.
             queue = self.queue_for(self.should_run_inline(COPY_NS_PER_BYTE * host.nbytes))
             event = cl.enqueue_copy(queue, buffer, host, dst_offset=offset, is_blocking=False)
@@ -320,6 +336,9 @@ class DeviceContext:
         """Enqueue a copy from byte `offset` of a buffer to `host`."""
         self.check_not_recording()
         with self.translate_errors("copy from the device"):
+            if (transfers := self._transfers_for(host)) is not None:
+                transfers.download(buffer, offset, host)
+                return
             queue = self.queue_for(self.should_run_inline(COPY_NS_PER_BYTE * host.nbytes))
             event = cl.enqueue_copy(queue, host, buffer, src_offset=offset, is_blocking=False)
         self._copies.append((event, None))
@@ -356,6 +375,16 @@ class DeviceContext:
             with self.translate_errors("unmap host memory"):
                 mapped.base.release(self.queue)
 
+    def finish_copies(self) -> None:
+        """Block until all enqueued copies have finished, but not the kernels enqueued after them."""
+        self.check_not_recording()
+        with self.translate_errors("finish a copy"):
+            if self._transfers is not None:
+                self._transfers.wait()
+            for event, _ in self._copies:
+                event.wait()
+            check_events(self.info, "finish a copy", (event for event, _ in self._copies))
+
     def finish(self) -> None:
         """Block until all enqueued commands have finished.
 
@@ -369,6 +398,8 @@ class DeviceContext:
             events.append(self.last_event)
         try:
             with self.translate_errors("finish queued commands"):
+                if self._transfers is not None:
+                    self._transfers.wait()
                 (self.inline if self._inline_active else self.queue).finish()
                 check_events(self.info, "finish queued commands", events)
         finally:
@@ -380,4 +411,5 @@ class DeviceContext:
     def close(self) -> None:
         """Wait for enqueued commands, then release the queues and the context."""
         self.finish()
+        self._transfers = None
         del self.queue, self.inline, self.context, self.memory

@@ -145,6 +145,8 @@ class RecordedLaunches:
             finally:
                 if gate is not None:
                     gate.set_status(cl.command_execution_status.COMPLETE)
+            if device.info.type != "cpu":
+                queue.flush()  # or the driver may hold the kernels back while the host does other work
         except cl.Error as error:
             raise translate_error(device.info, "run a kernel", error) from error
 

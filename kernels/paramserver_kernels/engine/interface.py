@@ -109,7 +109,9 @@ class OptimizerBackend(Protocol):
 
 
 class Engine(Protocol):
-    """Runs operations on one device, asynchronously and in order. Only `wait` blocks.
+    """Runs operations on one device, asynchronously and in order.
+
+    Only the waits block, and copies that exceed the pinned memory of a GPU.
 
     An engine is not thread-safe: concurrent threads must each open their own. Methods raise
     KernelError for invalid shapes or another engine's arrays, and DeviceError if the device fails.
@@ -163,7 +165,13 @@ class Engine(Protocol):
         """Enqueue a copy from host to device. Do not modify `host` until the next `wait`."""
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Enqueue a copy from device to host. `host` holds the result after the next `wait`."""
+        """Enqueue a copy from device to host. `host` holds the result after the next `wait`.
+
+        Until then, no other copy may use the memory of `host`.
+        """
+
+    def wait_for_copies(self) -> None:
+        """Block until all enqueued copies have finished, but not the operations enqueued after them."""
 
     def wait(self) -> None:
         """Block until all enqueued operations have finished."""

@@ -130,6 +130,10 @@ class OpenCLEngine(Engine):
         if host.size:
             self.device.copy_out(buffer, offset * host.itemsize, host)
 
+    def wait_for_copies(self) -> None:
+        """Block until all enqueued copies have finished, but not the operations enqueued after them."""
+        self.device.finish_copies()
+
     def wait(self) -> None:
         """Block until all enqueued operations have finished."""
         self.waits += 1

@@ -162,6 +162,10 @@ class NumpyEngine(Engine):
         check_copy(source, host)
         host[...] = self._ref(source).reshape(host.shape)
 
+    def wait_for_copies(self) -> None:
+        """Return at once, because copies are synchronous."""
+        self.check_not_recording()
+
     def wait(self) -> None:
         """Count the call in `waits`. There is nothing to wait for, as operations are synchronous."""
         self.check_not_recording()
