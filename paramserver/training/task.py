@@ -72,6 +72,8 @@ class MicrobatchInfo(NamedTuple):
         assigned: This worker's ranges ``(start, stop)`` of microbatches in the step. They rarely
             change from one step to the next, so they tell which data to prefetch.
         transfers: Given only to an `OverlapCompute`, and only if the shards are on other hosts.
+        subtree: The microbatches, this one included, whose gradients a `SummingCompute` adds up. It is
+            None if the microbatch's gradient is wanted by itself.
     """
 
     step: int = 0
@@ -81,6 +83,7 @@ class MicrobatchInfo(NamedTuple):
     discarded: bool = False
     assigned: tuple[tuple[int, int], ...] = ()
     transfers: Transfers | None = None
+    subtree: Span | None = None
 
 
 FULL_BATCH = MicrobatchInfo()
@@ -305,6 +308,24 @@ class OverlapCompute(Protocol):
     """
 
     overlaps_transfers: bool
+
+
+@runtime_checkable
+class SummingCompute(CheckedCompute, Protocol):
+    """A `Compute` that adds up the gradients of BSP microbatches on its device, which saves transfers.
+
+    The worker passes the microbatches of a `MicrobatchInfo.subtree` to `Compute.gradient` in order,
+    with no other gradient in between. It may abandon a subtree after any microbatch. Only the call for
+    the last microbatch writes or announces ``out``, which receives the subtree's sum. That sum must
+    have the same bits as if the host had added in the order of `paramserver.config.spec.reduction`.
+    Each call returns the metrics and rows of its own microbatch. The last also checks the sum for NaN
+    and infinity.
+
+    Attributes:
+        max_subtree: The most microbatches that a subtree may have. With 1, the worker does all sums.
+    """
+
+    max_subtree: int
 
 
 @runtime_checkable

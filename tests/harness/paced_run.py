@@ -131,6 +131,7 @@ class Device:
     seconds: float
     batches: list[list[int]] = field(default_factory=list)
     iteration: int | None = None
+    max_subtree = 1
 
     async def train(self, *args: Any) -> tuple[StepResult, tuple[()]]:
         _, _, span, batches, _, out, _, info, _ = args

@@ -122,12 +122,18 @@ class Engine(Protocol):
         zero_copy: True if the device can compute in host memory; see `map_host`.
         unified_memory: True if kernels are known to access a mapped array's host memory itself, and
             never a copy of it. The host may then use one part of the array while kernels use another.
+        exact_addition: True if the device adds two float32 numbers exactly as the host does. OpenCL
+            also allows a device to flush denormal numbers to zero.
     """
 
     info: DeviceInfo
     waits: int
     zero_copy: bool
     unified_memory: bool
+    exact_addition: bool
+
+    def free_memory(self) -> int:
+        """Return the bytes that this engine may still allocate, if no other process uses the device."""
 
     def recording(self) -> AbstractContextManager[Replay]:
         """Return a context manager that records operations instead of enqueuing them.

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
+import pyopencl as cl
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.device.kernel import RecordedLaunches, recording
@@ -81,6 +82,12 @@ class OpenCLEngine(Engine):
         self._convolutions = ConvolutionDispatcher(self.device)
         self.zero_copy = info.type == "cpu"
         self.unified_memory = self.zero_copy and info.platform == POCL
+        ieee = cl.device_fp_config.DENORM | cl.device_fp_config.ROUND_TO_NEAREST
+        self.exact_addition = self.device.cl_device.single_fp_config & ieee == ieee
+
+    def free_memory(self) -> int:
+        """Return the bytes that are left of the limit `device.memory`."""
+        return self.device.memory.limit - self.device.memory.allocated
 
     def _ref(self, array: Array) -> BufferRef:
         if not isinstance(array, DeviceArray) or array.owner is not self:

@@ -98,8 +98,12 @@ class NumpyEngine(Engine):
     def __init__(self, info: DeviceInfo) -> None:
         self.info = info
         self.waits = 0
-        self.zero_copy = self.unified_memory = True
+        self.zero_copy = self.unified_memory = self.exact_addition = True
         self._recorded: list[Callable[[], None]] | None = None
+
+    def free_memory(self) -> int:
+        """Return the size of the host's memory, because this engine does not count its arrays."""
+        return self.info.memory_bytes
 
     @contextmanager
     def recording(self) -> Iterator[RecordedOperations]:

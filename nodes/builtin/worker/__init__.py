@@ -9,7 +9,8 @@ gradients, and calls this code in between. The layers are in `nodes.builtin.mode
 - `compute` gathers the examples of each minibatch. Start reading there, and then at `learner`.
   `sparse_compute` extends it to models with sparse tables.
 - `learner` records and replays the kernel launches of a training step.
-- `host_vectors` moves weights and gradients between host and device.
+- `host_vectors` moves weights and gradients between host and device, and `accumulation` lets a GPU add
+  up microbatches first.
 - `targets` and `class_weights` compute the loss, and `local_optimizer` applies local steps.
 - `options` has the small value types that configure a step.
 """

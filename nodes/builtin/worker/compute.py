@@ -20,6 +20,7 @@ from nodes.builtin.inference.metric_state import (
 from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.row_buffers import SparseInput
+from nodes.builtin.worker.accumulation import ALONE, Accumulation
 from nodes.builtin.worker.learner import Learner, Minibatch
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
 from paramserver.base import Floats, Span
@@ -41,7 +42,7 @@ Examples = tuple[Floats, Labels, Floats, SparseInput | None]
 class ModelCompute:
     """Computes the gradients, local steps and metrics of a built-in model on a dataset.
 
-    This class implements `paramserver.training.task.Compute` and `OverlapCompute`.
+    This class implements `paramserver.training.task.Compute`, `OverlapCompute` and `SummingCompute`.
 
     Args:
         engine: The device to compute on.
@@ -94,6 +95,8 @@ class ModelCompute:
             class_weights=class_weights,
             sample_weighted=dataset.manifest.weighted,
         )
+        # The passes of a microbatch take one of the spare vectors.
+        self.max_subtree = 1 << max(self._learner.spare_vectors - (gradient_chunks > 1), 0)
         wanted = (
             min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
             if local
@@ -150,31 +153,45 @@ class ModelCompute:
         info: MicrobatchInfo,
     ) -> StepResult:
         """Compute the result of `gradient` in up to ``gradient_chunks`` passes."""
+        accumulation = Accumulation.of(info)
         if stop <= start:
-            return self._empty_result(weights, out)
+            return self._empty_result(weights, out, accumulation)
         self._prepare("train", epoch, start, stop)
         # A short minibatch takes fewer passes: batch normalization cannot use a single example.
         passes = min(self._gradient_chunks, (stop - start) // self._model.min_batch_rows)
         first, *others = Span(start, stop).split(max(passes, 1))
-        result = self._gradient(weights, epoch, first, out, info)
+        on_host = not self._learner.spare_vectors
+        plan = iter(accumulation.split(1 if on_host else 1 + len(others)))
+        result = self._gradient(weights, epoch, first, out, info, next(plan))
         info = info._replace(examples=0)  # advance persistent Gibbs chains only once
         parts = [result.rows]
         for span in others:
-            if self._partial is None:
-                self._partial = np.empty_like(out)
-            part = self._gradient(None, epoch, span, self._partial, info)
+            if on_host:
+                if self._partial is None:
+                    self._partial = np.empty_like(out)
+                part = self._gradient(None, epoch, span, self._partial, info, ALONE)
+                np.add(out, self._partial, out=out)
+            else:
+                part = self._gradient(None, epoch, span, out, info, next(plan))
             result += part
             parts.append(part.rows)
-            np.add(out, self._partial, out=out)
         return replace(result, rows=_join_rows(parts)) if others else result
 
     def _gradient(
-        self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
+        self,
+        weights: Floats | None,
+        epoch: int,
+        span: Span,
+        out: Floats,
+        info: MicrobatchInfo,
+        accumulation: Accumulation,
     ) -> StepResult:
         """Compute the summed gradient of the examples in ``span``, in one forward and backward pass."""
         x, y, w, sparse = self._examples("train", epoch, span)
         position = BatchPosition(self._seed, epoch, span.start, info)
-        return self._learner.gradient(weights, x, y, out, position, sparse=sparse, sample_weights=w)
+        return self._learner.gradient(
+            weights, x, y, out, position, sparse=sparse, sample_weights=w, accumulation=accumulation
+        )
 
     def _prepare(self, split: Split | Literal["train"], epoch: int, start: int, stop: int) -> None:
         """Let a subclass load the data that the examples ``[start, stop)`` need, before they are used.
@@ -222,13 +239,17 @@ class ModelCompute:
             weights, minibatches, steps.rate, out, steps.momentum, add=steps.add
         )
 
-    def _empty_result(self, weights: Floats | None, out: Floats) -> StepResult:
-        """Fill ``out`` with zeros, and return the result of a call that had no examples.
+    def _empty_result(
+        self, weights: Floats | None, out: Floats, accumulation: Accumulation = ALONE
+    ) -> StepResult:
+        """Produce a gradient of zeros, and return the result of a call that had no examples.
 
         Any new ``weights`` are still loaded, because later calls may pass None to reuse them.
         """
         if weights is not None:
             self._learner.load(weights)
+        if accumulation != ALONE:
+            return self._learner.add_zeros(out, accumulation)
         out[:] = 0
         return StepResult(0, {"loss": 0.0})
 

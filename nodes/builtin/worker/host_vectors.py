@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import chain
 
 import numpy as np
 
 from nodes.builtin.models import Model
 from nodes.builtin.models.execution import Parameters
+from nodes.builtin.worker.accumulation import Accumulation
 from nodes.errors import ModelError
 from paramserver.base import Floats
 from paramserver_kernels.engine.arrays import Array, MappedArray
 from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.ops import vectors
 
 MAX_MAPPED_ARRAYS = 64
 """The maximum number of host arrays that are mapped into the device. Further arrays are copied."""
+MAX_SPARE_VECTORS = 16
+"""The most vectors for partial sums, which are enough for 65,536 microbatches."""
+
+Spans = Sequence[tuple[int, int]]
 
 
 class _MappedParameters(Parameters):
@@ -30,12 +38,12 @@ class HostVectors:
 
     A device that can compute in host memory, such as a CPU, maps each host array on first use and
     copies nothing. Any other device has one weight vector and one gradient vector of its own, and the
-    host arrays are copied to and from those.
+    host arrays are copied to and from those. It gets further vectors when it accumulates gradients.
 
     Attributes:
-        transfers_ranges: Whether `upload_range` and `download_range` may be used. OpenCL lets a runtime
-            keep a copy of a mapped array, which it synchronizes only as a whole. Ranges therefore need
-            a device that either has vectors of its own or is known to keep no copy.
+        transfers_ranges: Whether `upload_range` and `download_ranges` may be used. OpenCL lets a
+            runtime keep a copy of a mapped array, which it synchronizes only as a whole. Ranges thus
+            need a device that either has vectors of its own or is known to keep no copy.
     """
 
     def __init__(self, engine: Engine, model: Model) -> None:
@@ -45,6 +53,7 @@ class HostVectors:
         self._mappings: dict[tuple[int, bool], _MappedParameters] = {}
         self._last_mapped: dict[bool, tuple[Floats, _MappedParameters]] = {}
         self._weights: Parameters | None = None
+        self._stack: list[Parameters] = []
 
     def release_buffers(self) -> None:
         """Unmap all host arrays, so that they can be freed.
@@ -90,9 +99,36 @@ class HostVectors:
         """
         result = self._mapped(out, written=True)
         if result is None:
-            return self._device_gradient
+            return self.stack_vector(0)
         result.mapping.to_device()
         return result
+
+    def spare_vectors(self) -> int:
+        """Return how many sums the device may hold while it computes a gradient.
+
+        The result is 0 if the host is to add the gradients: because the device computes in host memory,
+        or because its sums could differ from the host's. The sums may take half of the free memory. The
+        rest is left for larger minibatches and for the kernels' scratch arrays.
+        """
+        engine = self._engine
+        if engine.zero_copy or not engine.exact_addition:
+            return 0
+        return min(engine.free_memory() // 2 // (4 * max(self._model.size, 1)), MAX_SPARE_VECTORS)
+
+    def stack_vector(self, level: int) -> Parameters:
+        """Return a vector of the device's stack of sums. Level 0 is a copying device's `result`."""
+        while len(self._stack) <= level:
+            self._stack.append(Parameters(self._model, self._engine.empty((self._model.size,))))
+        return self._stack[level]
+
+    def add_up(self, accumulation: Accumulation, start: int, stop: int) -> None:
+        """Enqueue the additions of ``accumulation`` for the elements ``[start, stop)``."""
+        for level in range(accumulation.held, accumulation.held - accumulation.added, -1):
+            top, below = (
+                self.stack_vector(at).flat.view(start, (stop - start,)) for at in (level, level - 1)
+            )
+            # A shift of +0 would turn -0 into +0, and the sum would differ from the host's.
+            vectors.affine(self._engine, top, below, shift=-0.0, accumulate=True)
 
     def download(self, result: Parameters, out: Floats, what: Array | None = None) -> None:
         """Enqueue the transfer of the device vector ``result`` to the host array ``out``.
@@ -104,10 +140,30 @@ class HostVectors:
         if what is not None or not isinstance(result, _MappedParameters):
             self._engine.download(result.flat if what is None else what, out)
 
-    def download_range(self, result: Parameters, out: Floats, start: int, stop: int) -> None:
-        """Enqueue the transfer of the elements ``[start, stop)`` of ``result`` to ``out``."""
-        if not isinstance(result, _MappedParameters):
-            self._engine.download(result.flat.view(start, (stop - start,)), out[start:stop])
+    def download_ranges(
+        self, result: Parameters, out: Floats, parts: Iterable[Spans]
+    ) -> Iterator[tuple[int, int]]:
+        """Transfer ``result`` to ``out`` part by part, and yield each range once ``out`` has it.
+
+        Args:
+            result: The device vector.
+            out: float32 [size].
+            parts: Each step of this iterator enqueues the kernels that finish some (start, stop) ranges
+                of ``result``, and returns those. One part is copied while the next one is computed.
+        """
+        engine = self._engine
+        if isinstance(result, _MappedParameters):
+            for spans in parts:
+                engine.wait()
+                yield from spans
+            return
+        in_transit: Spans = ()
+        for spans in chain(parts, [()]):
+            engine.wait_for_copies()
+            yield from in_transit
+            for start, stop in spans:
+                engine.download(result.flat.view(start, (stop - start,)), out[start:stop])
+            in_transit = spans
 
     def release_weights(self) -> None:
         """Hand the memory of mapped weights back to the host.
@@ -123,17 +179,13 @@ class HostVectors:
         Their contents are undefined. They are in the same kind of memory as the vectors of real steps.
         """
         if not self._engine.zero_copy:
-            return self._device_weights, self._device_gradient
+            return self._device_weights, self.stack_vector(0)
         hosts = [np.empty(self._model.size, np.float32) for _ in range(2)]
         one, other = (_MappedParameters(self._model, self._engine.map_host(host)) for host in hosts)
         return one, other
 
     @cached_property
     def _device_weights(self) -> Parameters:
-        return Parameters(self._model, self._engine.empty((self._model.size,)))
-
-    @cached_property
-    def _device_gradient(self) -> Parameters:
         return Parameters(self._model, self._engine.empty((self._model.size,)))
 
     def _mapped(self, host: Floats, *, written: bool) -> _MappedParameters | None:

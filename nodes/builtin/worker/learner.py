@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,12 +13,19 @@ import numpy.typing as npt
 
 from nodes.builtin.models import Model
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES
-from nodes.builtin.models.execution import Activations, Parameters, plan_activations, plan_segments
+from nodes.builtin.models.execution import (
+    Activations,
+    Parameters,
+    Segment,
+    plan_activations,
+    plan_segments,
+)
 from nodes.builtin.models.forward import download_outputs
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.pretraining.pretrainer import Pretrainer
 from nodes.builtin.models.row_buffers import SparseInput
-from nodes.builtin.worker.host_vectors import HostVectors
+from nodes.builtin.worker.accumulation import ALONE, Accumulation
+from nodes.builtin.worker.host_vectors import HostVectors, Spans
 from nodes.builtin.worker.local_optimizer import LocalOptimizer
 from nodes.builtin.worker.options import (
     DEFAULT_POSITION,
@@ -72,6 +79,9 @@ class Learner:
         pretraining: The layer-wise pretraining schedule of the first epochs.
         class_weights: float32 [classes]; the factor of each class in the loss.
         sample_weighted: True if every minibatch comes with sample weights. Otherwise they are ignored.
+
+    Attributes:
+        spare_vectors: The largest `Accumulation.held` that the device supports.
     """
 
     def __init__(
@@ -119,6 +129,7 @@ class Learner:
         on_device = model.size >= MIN_SIZE_CHECKED_ON_DEVICE and engine.info.compute_units > 1
         self._square_sum = engine.staging((1,)) if on_device else None
         self._compile()
+        self.spare_vectors = self._host.spare_vectors()
 
     def release_buffers(self) -> None:
         """Drop all references to host arrays passed to earlier calls."""
@@ -135,6 +146,7 @@ class Learner:
         *,
         sparse: SparseInput | None = None,
         sample_weights: Floats | None = None,
+        accumulation: Accumulation = ALONE,
     ) -> StepResult:
         """Compute the gradient of the loss, summed over the examples, and wait for the device.
 
@@ -148,37 +160,53 @@ class Learner:
                 ``transfers``, the call keeps the promises of an `OverlapCompute`.
             sparse: The examples' ids and their rows, if the model has sparse layers.
             sample_weights: float32 [rows]; the factor of each example in the loss and the accuracy.
+            accumulation: The sums on the device to add the gradient to, and whether the result stays
+                there. If it does, ``out`` is not written, and only the loss is checked to be finite.
 
         Returns:
             The metrics summed over the examples, and the gradients of the rows.
         """
         rows = self._load(x, y, sample_weights, sparse)
         self._seed_rng(0, position)
+        pushed, square_sum = (None, None) if accumulation.keep else (out, self._square_sum)
         if (transfers := position.microbatch.transfers) is not None:
             if self._overlaps:
-                self._run_segments(weights, rows, out, transfers)
-                return self._finish(rows, 1, out, position, self._square_sum)
+                self._run_segments(weights, rows, out, transfers, accumulation)
+                return self._finish(rows, 1, pushed, position, square_sum)
             if weights is not None:
                 transfers.wait_for_weights(0, self._model.size)
         given = self._host.upload(weights)
-        gradient = self._host.result(out)
+        gradient, total = self._gradient_vectors(out, accumulation)
 
         def compute() -> None:
             self._enqueue_gradient(given, rows, 0, gradient, position)
-            self._enqueue_square_sum(gradient)
+            self._host.add_up(accumulation, 0, self._model.size)
+            if not accumulation.keep:
+                self._enqueue_square_sum(total)
 
         what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
-        self._replay(("gradient", what, rows, id(given), id(gradient)), compute)
-        self._host.download(gradient, out)
+        self._replay(("gradient", what, rows, id(given), id(gradient), accumulation), compute)
+        if not accumulation.keep:
+            self._host.download(total, out)
         if sparse is None or self._activations.sparse is None:
-            return self._finish(rows, 1, out, position, self._square_sum)
+            return self._finish(rows, 1, pushed, position, square_sum)
         tables = self._activations.sparse.download_gradients()
-        result = self._finish(rows, 1, out, position, self._square_sum)
+        result = self._finish(rows, 1, pushed, position, square_sum)
         return replace(
             result,
             finite=result.finite and all(is_finite(one.reshape(-1)) for one in tables.values()),
             rows={name: RowGradient(sparse.batch.ids, one) for name, one in tables.items()},
         )
+
+    def add_zeros(self, out: Floats, accumulation: Accumulation) -> StepResult:
+        """Accumulate the gradient of a microbatch without examples; the arguments are `gradient`'s."""
+        gradient, total = self._gradient_vectors(out, accumulation)
+        vectors.fill(self._engine, gradient.flat, 0.0)
+        self._host.add_up(accumulation, 0, self._model.size)
+        if not accumulation.keep:
+            self._host.download(total, out)
+        self._engine.wait()
+        return StepResult(0, {"loss": 0.0}, accumulation.keep or is_finite(out))
 
     def local_steps(
         self,
@@ -278,34 +306,50 @@ class Learner:
             for epoch in begins:
                 self._enqueue_gradient(weights, 1, 0, gradient, BatchPosition(0, epoch, 0))
             self._enqueue_square_sum(gradient)
-            if self._local is not None:
+            if self._local is not None or not self._engine.zero_copy:
                 vectors.fill(self._engine, gradient.flat, 0.0)
                 vectors.difference(self._engine, weights.flat, weights.flat, gradient.flat)
                 vectors.affine(self._engine, gradient.flat, gradient.flat)
 
+    def _gradient_vectors(
+        self, out: Floats, accumulation: Accumulation
+    ) -> tuple[Parameters, Parameters]:
+        """Return the device vectors for a pass's gradient, and for the sum that ``out`` receives."""
+        total = self._host.result(out)
+        return self._host.stack_vector(accumulation.held) if accumulation.held else total, total
+
     def _run_segments(
-        self, weights: Floats | None, rows: int, out: Floats, transfers: Transfers
+        self,
+        weights: Floats | None,
+        rows: int,
+        out: Floats,
+        transfers: Transfers,
+        accumulation: Accumulation,
     ) -> None:
         """Compute a gradient segment by segment, while weights arrive and finished ranges are sent.
 
         The launches and their order are those of `_enqueue_gradient`, so the result is bit-identical.
         During the forward pass, the device computes one segment while the host waits for the next one's
-        weights. During the backward pass, the host waits for the device after each segment.
+        weights. During the backward pass, the host waits for each segment's part of the result.
         """
         host, activations, segments = self._host, self._activations, self._segments
-        given, gradient = host.upload(weights, by_range=True), host.result(out)
+        given = host.upload(weights, by_range=True)
+        gradient, total = self._gradient_vectors(out, accumulation)
         x = self._inputs(rows)
         forward = partial(activations.forward_vertices, training=True)
+
+        def backward(segment: Segment) -> None:
+            activations.backward(segment.vertices, x, given, gradient)
+            for start, stop in segment.spans:
+                host.add_up(accumulation, start, stop)
+
         replays = iter(
             self._recordings(
-                ("segments", rows, id(given), id(gradient)),
+                ("segments", rows, id(given), id(gradient), accumulation),
                 *(partial(forward, one.vertices, x, given) for one in segments),
                 partial(self._enqueue_loss, rows, 0, weighted=True),
-                *(
-                    partial(activations.backward, one.vertices, x, given, gradient)
-                    for one in reversed(segments)
-                ),
-                partial(self._enqueue_square_sum, gradient),
+                *(partial(backward, one) for one in reversed(segments)),
+                partial(self._enqueue_square_sum, total),
             )
         )
 
@@ -315,18 +359,21 @@ class Learner:
                     transfers.wait_for_weights(start, stop)
                     host.upload_range(weights, start, stop)
 
+        def backward_pass() -> Iterator[Spans]:
+            for segment in reversed(segments):
+                receive(segment.state_spans)
+                next(replays)()
+                yield segment.spans
+
         for segment in segments:
             receive(segment.forward_spans)
             next(replays)()
         next(replays)()  # the loss
-        for segment in reversed(segments):
-            receive(segment.state_spans)
-            next(replays)()
-            for start, stop in segment.spans:
-                host.download_range(gradient, out, start, stop)
-            self._engine.wait()
-            for start, stop in segment.spans:
-                transfers.gradient_ready(start, stop)
+        if accumulation.keep:
+            list(backward_pass())
+            return
+        for start, stop in host.download_ranges(total, out, backward_pass()):
+            transfers.gradient_ready(start, stop)
         next(replays)()  # the sum of squares
 
     def _local_step(

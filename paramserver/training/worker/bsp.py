@@ -176,7 +176,10 @@ class BspTrainer(Trainer):
             pulling = self._now()
             await self.prefetcher.pull_latest(exact=False)
             self._meter.record_transfer((self._now() - pulling) / arrays, self._now())
-            await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
+            info = self._info(work.window, work.window.step, 0)
+            await self._compute_microbatch(
+                work.window, info._replace(discarded=True, assigned=()), out
+            )
             next_end = (self._now() - started) * (done + 1) / done
             if self._meter.is_warm or next_end > limit:
                 break
@@ -300,9 +303,13 @@ class BspTrainer(Trainer):
         if self._ranges(step) in (ranges, ()):
             self._step = step + 1
 
-    def _info(self, window: Window, step: int, index: int) -> MicrobatchInfo:
+    def _info(
+        self, window: Window, step: int, index: int, on_device: Span | None = None
+    ) -> MicrobatchInfo:
         examples, assigned = len(window.minibatch(step)), tuple(self._ranges(step))
-        return MicrobatchInfo(step, index, window.microbatches, examples, False, assigned)
+        return MicrobatchInfo(
+            step, index, window.microbatches, examples, False, assigned, None, on_device
+        )
 
     def _start_ahead(self, step: int, weights: Floats | None) -> None:
         """Start this worker's first microbatch of ``step`` during the push of the previous step.
@@ -312,8 +319,11 @@ class BspTrainer(Trainer):
         """
         self._drop_ahead()
         window, ranges = next(one for one in self._plan.windows if one[0].step <= step < one[0].end)
-        index = ranges[0][0]
-        info, span = self._info(window, step, index), window.microbatch(step, index)
+        first = self._subtrees(ranges, window.microbatches)[0]
+        while len(first) > self.thread.max_subtree:  # as `_sum` descends
+            first = children(first)[0]
+        info = self._info(window, step, first.start, first if len(first) > 1 else None)
+        span = window.microbatch(step, first.start)
         if self.spec.table.rows:
             self.thread.plan_ahead(Examples("train", window.epoch, span, step, info))
         elif self._overlapped is not None and self.thread.overlaps:
@@ -395,15 +405,25 @@ class BspTrainer(Trainer):
         subtree: Span,
         pushed: list[Span],
         lefts: tuple[Floats, ...],
+        on_device: Span | None = None,
     ) -> PartialSum:
         """Compute the microbatches of a subtree, and add them in the order of the reduction tree.
 
         The fixed order makes the sum independent of how the microbatches are divided among the workers.
         ``pushed`` lists all subtrees of the step's push. If ``subtree`` ends one of them, ``lefts`` are
         the sums that its own sum is going to be added to, in that order.
+
+        ``on_device`` is the enclosing subtree that a `SummingCompute` adds up, if there is one. The
+        returned sum then has valid dense values only if it ends that subtree, and they are the total.
         """
         if len(subtree) > 1:
             first, second = children(subtree)
+            if len(subtree) <= self.thread.max_subtree:
+                on_device = on_device or subtree
+                left = await self._sum(window, step, first, pushed, (), on_device)
+                self._free_buffers.append(left.values)
+                right = await self._sum(window, step, second, pushed, lefts, on_device)
+                return _merged(subtree, left, right)._replace(values=right.values, norm=right.norm)
             left = await self._sum(window, step, first, pushed, ())
             right = await self._sum(window, step, second, pushed, (left.values, *lefts))
             started = self._now()
@@ -424,7 +444,8 @@ class BspTrainer(Trainer):
             raise _Interrupted
         index, overlapped = subtree.start, self._overlapped
         self._to_compute -= 1
-        ahead = self._adopt_ahead(window, self._info(window, step, index))
+        info = self._info(window, step, index, on_device)
+        ahead = self._adopt_ahead(window, info)
         out, overlap = (ahead.out, ahead.overlap) if ahead else (self._acquire(), None)
         async with contextlib.AsyncExitStack() as stack:
             if overlapped is not None and self.thread.overlaps and not self._to_compute:
@@ -439,7 +460,7 @@ class BspTrainer(Trainer):
             result, rows, seconds = await (
                 self._finish_ahead(ahead)
                 if ahead is not None
-                else self._compute_microbatch(window, step, index, out, overlap)
+                else self._compute_microbatch(window, info, out, overlap)
             )
         computed = self._now()
         result = await self.thread.verified(result, out)
@@ -447,7 +468,9 @@ class BspTrainer(Trainer):
         if self.spec.uses_solver and not result.finite:
             out[:] = 0  # the line search overshot and will backtrack
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
-        if not self.thread.check_finite(result, f"microbatch {index} of step {step}"):
+        since = index if on_device is None else on_device.start
+        which = f"microbatch {index}" if since == index else f"microbatches {since} to {index}"
+        if not self.thread.check_finite(result, f"{which} of step {step}"):
             raise _NotFinite
         done = MicrobatchDone(step, index, result.examples, dict(result.sums), result.weight)
         self.reporter.pending.microbatches.append(done)
@@ -477,18 +500,11 @@ class BspTrainer(Trainer):
         return info.examples == min(window.stride, self.spec.examples)
 
     async def _compute_microbatch(
-        self,
-        window: Window,
-        step: int,
-        index: int,
-        out: Floats,
-        overlap: Overlap | None = None,
-        *,
-        discarded: bool = False,
+        self, window: Window, info: MicrobatchInfo, out: Floats, overlap: Overlap | None = None
     ) -> tuple[StepResult, Rows, float]:
         """Compute a microbatch into ``out``; return its result, its rows and the seconds it took."""
-        span, info = window.microbatch(step, index), self._info(window, step, index)
-        info = info._replace(discarded=True, assigned=()) if discarded else info
+        step, discarded = info.step, info.discarded
+        span = window.microbatch(step, info.microbatch)
         info = info._replace(transfers=overlap) if overlap is not None else info
         # The last step of an epoch has fewer local steps rather than smaller ones.
         batches = span.split(-(-info.examples * self.spec.local_steps // window.stride))
@@ -601,7 +617,7 @@ class BspTrainer(Trainer):
 def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
     """Combine the partial gradient sums of two sibling nodes of the reduction tree.
 
-    The caller must already have added the dense values of ``right`` into those of ``left``.
+    This function does not add the dense values: the result has those of ``left``.
     """
     weight = None
     if left.weight is not None or right.weight is not None:

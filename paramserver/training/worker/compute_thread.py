@@ -26,6 +26,7 @@ from paramserver.training.task import (
     OverlapCompute,
     SparseCompute,
     StepResult,
+    SummingCompute,
 )
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.rows import RowCall, RowFetcher
@@ -106,6 +107,11 @@ class ComputeThread:
             and spec.table.compression is None  # a codec needs the whole gradient
         )
         """True if microbatches may be given `MicrobatchInfo.transfers`."""
+        self.max_subtree = 1
+        """The most microbatches in a `MicrobatchInfo.subtree`."""
+        # A solver goes on after a microbatch that is not finite, so it needs each one by itself.
+        if isinstance(compute, SummingCompute) and spec.mode == "gradient" and not spec.uses_solver:
+            self.max_subtree = compute.max_subtree
         self._has_reader = False
         self._ahead: tuple[Examples, asyncio.Future[RowCall]] | None = None
 

@@ -80,6 +80,9 @@ class Arithmetic:
     overlaps_transfers = True
 
     def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
+        self.max_subtree = 1
+        self._sum = np.empty(0, np.float32)
+        self._next: tuple[object, ...] = ()  # the microbatch that may be added to `_sum`
         self._spec = spec
         self._cache = cache
         self._weights = np.empty(0, np.float32)
@@ -169,12 +172,23 @@ class Arithmetic:
         marked[:, start:stop] = 1 if optimizer.clip_value is None else 2
         if optimizer.name == "momentum" and (epoch or start >= spec.batch_size):
             marked[:, np.arange(start, stop) - spec.batch_size] -= cast(float, optimizer.momentum)
+        self._accumulate(info, out)
         if spec.name == DIVERGING_RUN and start >= spec.examples // 2:
             return StepResult(stop - start, {"loss": math.nan}, finite=False)
         if spec.table.optimizer.learning_rate == WEIGHTED_RATE:
             weight = 4.0 * (stop // 2 - start // 2)
             return StepResult(stop - start, {"loss": weight, "accuracy": weight}, weight=weight)
         return _result(stop - start)
+
+    def _accumulate(self, info: MicrobatchInfo, out: Floats) -> None:
+        """Replace the gradient in ``out`` as a `SummingCompute` does, and verify the order of calls."""
+        expected, self._next = self._next, (info.step, info.subtree, info.microbatch + 1)
+        if (subtree := info.subtree) is not None:
+            is_first = info.microbatch == subtree.start
+            assert len(subtree) <= self.max_subtree
+            assert is_first or expected == (info.step, subtree, info.microbatch)
+            self._sum = out.copy() if is_first else self._sum + out
+            out[:] = self._sum if info.microbatch == subtree.stop - 1 else GARBAGE
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Write the sum of the mean gradients for Downpour, and the weights after SGD for DiLoCo."""
@@ -314,8 +328,9 @@ def _result(examples: int) -> StepResult:
 
 @dataclass(frozen=True, slots=True)
 class ArithmeticBackend:
-    """A backend that needs no device."""
+    """A backend that needs no device, and adds up to ``max_subtree`` microbatches itself."""
 
+    max_subtree: int
     device = "arithmetic"
     kind = ""
 
@@ -329,4 +344,6 @@ class ArithmeticBackend:
         report("loading data")
         assert isinstance(blobs, BlobClient)
         kind = RowArithmetic if spec.table.rows else Arithmetic
-        return kind(spec, BlobCache(spec, blobs)), "numbers"
+        compute = kind(spec, BlobCache(spec, blobs))
+        compute.max_subtree = self.max_subtree
+        return compute, "numbers"

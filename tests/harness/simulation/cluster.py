@@ -150,7 +150,8 @@ class Member:
 
         is_candidate = self.shard or self.worker
         if self.worker:
-            self.role = ScriptRole("run") if cluster.script else WorkerRole(ArithmeticBackend())
+            backend = ArithmeticBackend(max_subtree=(1, 2, 64)[sum(self.name.encode()) % 3])
+            self.role = ScriptRole("run") if cluster.script else WorkerRole(backend)
         self.peer = Peer(
             cluster.config_of(self.name),
             me,
