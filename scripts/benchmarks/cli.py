@@ -20,7 +20,7 @@ from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
 
 MODULES = (
-    *(f"kernels.{name}" for name in ("gemm", "conv", "step", "optimizers", "codecs")),
+    *(f"kernels.{name}" for name in ("gemm", "conv", "step", "launches", "optimizers", "codecs")),
     *("wire", "scheduler", "train", "scaling", "checkpoint", "durability", "memory", "sparse"),
     *("billion", "start", "tables", "data", "managers", "serving", "torch", "lan", "slowlink"),
 )
