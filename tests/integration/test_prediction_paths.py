@@ -41,7 +41,6 @@ from paramserver.config.spec.rows import coalesce
 from paramserver.errors import UserError
 
 onnxruntime = pytest.importorskip("onnxruntime")
-pl = pytest.importorskip("polars")
 
 ROWS, NEW_ROWS = 60, 4
 FORMATS = ("comma.csv", "semicolon.csv", "rows.jsonl", "nested.jsonl", "typed.parquet")
@@ -270,6 +269,7 @@ def compare(directory: Path, name: str, kinds: list[str], sparse: bool, seed: in
     text = plain if name == "typed.parquet" else in_training_format(true)
     mixed = [*text[:2], *plain[2:]]
     expected = by_command(model, write(directory / f"new-{name}", in_training_format(true)))
+    pl = pytest.importorskip("polars")  # not at the top: other tiers collect this file without it
     paths: dict[str, Callable[[], Any]] = {
         "command, JSON Lines": lambda: by_command(model, write(directory / "a.jsonl", mixed)),
         "command, Parquet": lambda: by_command(model, write(directory / "b.parquet", typed)),

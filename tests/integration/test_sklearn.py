@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-import polars as pl
 import pytest
 from scipy.sparse import csr_array
 from sklearn.base import clone
@@ -42,8 +41,9 @@ def table(rows: int = 240) -> tuple[dict[str, np.ndarray], np.ndarray]:
     return columns, columns["x"] + 3.0 * (columns["city"] == "Oslo")
 
 
-@pytest.mark.parametrize("frame", [pd.DataFrame, pl.DataFrame])
-def test_data_frames_with_categories(frame: Any) -> None:
+@pytest.mark.parametrize("library", ["pandas", "polars"])
+def test_data_frames_with_categories(library: str) -> None:
+    frame = pytest.importorskip(library).DataFrame
     columns, y = table()
     x, labels = frame(columns), np.where(y > 1, "high", "low")
     assert Regressor(epochs=10, random_state=0).fit(x, y).score(x, y) > 0.9
