@@ -137,7 +137,8 @@ def test_label_minus_one_is_ignored(engine: Engine, name: str, kind: type[np.gen
     with np.errstate(invalid="ignore"):
         grad_output, stats = run_loss(engine, name, output, np.where(some, labels, -1).astype(kind))
     np.testing.assert_array_equal(grad_output[some], known[0])
-    np.testing.assert_array_equal(stats, known[1])
+    # On a GPU, the position of a row decides which work-item adds its loss.
+    np.testing.assert_allclose(stats, known[1], rtol=5e-7 if engine.info.type == "gpu" else 0)
     assert (grad_output[~some] == 0).all()
 
 
@@ -163,11 +164,11 @@ def test_correct_predictions_are_counted(engine: Engine) -> None:
 
 
 def test_argmax_ties_go_to_first_class(engine: Engine) -> None:
-    output = np.zeros((5, 70), np.float32)
-    for row, largest in enumerate([(0, 16), (17, 33), (20, 35), (15, 69), (66, 68)]):
+    output = np.zeros((6, 70), np.float32)
+    for row, largest in enumerate([(0, 16), (17, 33), (20, 35), (15, 69), (66, 68), (3, 67)]):
         output[row, list(largest)] = 1
-    labels = np.array([0, 17, 35, 15, 66], np.int32)
-    assert run_loss(engine, "softmax_cross_entropy", output, labels)[1][1] == 4
+    labels = np.array([0, 17, 35, 15, 66, 3], np.int32)
+    assert run_loss(engine, "softmax_cross_entropy", output, labels)[1][1] == 5
 
 
 def test_softmax_is_stable(engine: Engine) -> None:

@@ -18,8 +18,8 @@ from paramserver_kernels.reference.float64 import Float64Engine
 from tests.device.arrays import as_numpy, batch_sums, get, normal, put
 from tests.device.gradients import assert_gradient
 
-ROWS = [(1, 1), (1, 33), (5, 16), (37, 17), (130, 40)]
-PLANES = [(7, 5), (33, 64), (2, 1, 3, 3), (3, 18, 1, 1), (5, 3, 4, 5), (2, 20, 9, 7)]
+ROWS = [(1, 1), (1, 33), (5, 16), (37, 17), (130, 40), (2, 150)]
+PLANES = [(7, 5), (33, 64), (2, 1, 3, 3), (3, 18, 1, 1), (5, 3, 4, 5), (2, 20, 9, 7), (17, 2, 9, 8)]
 
 
 class Case:

@@ -1,4 +1,5 @@
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -39,8 +40,15 @@ def geometry_of(shape: tuple[int, ...], window: Window) -> tuple[int, ...]:
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("window", WINDOWS, ids=str)
-@pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.parametrize(
+    ("shape", "window"),
+    [
+        *product(SHAPES, WINDOWS),
+        (SHAPES[2], Window((13, 11))),
+        (SHAPES[2], Window((12, 9), (3, 3))),
+    ],
+    ids=str,
+)
 @pytest.mark.parametrize("kind", ["max", "mean"])
 def test_pooling_and_its_gradient(
     engine: Engine, kind: Pooling, shape: tuple[int, int, int, int], window: Window

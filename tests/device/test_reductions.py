@@ -14,7 +14,13 @@ def test_column_sum_adds_rows_in_order(engine: Engine, shape: tuple[int, int]) -
     a = normal(3, *shape)
     out = engine.empty((shape[1],))
     reductions.column_sum(engine, put(engine, a), out)
-    np.testing.assert_array_equal(get(engine, out), np.add.accumulate(a, axis=0)[-1])
+    team = 16 if engine.info.type == "gpu" else 1
+    sums = np.zeros((team, shape[1]), np.float32)
+    for index, row in enumerate(a):
+        sums[index % team] += row
+    while len(sums) > 1:
+        sums = np.add(*np.split(sums, 2))
+    np.testing.assert_array_equal(get(engine, out), sums[0])
 
 
 @pytest.mark.parametrize("size", [1, 255, 257, 5000, 70001])

@@ -14,21 +14,21 @@ __kernel void binarize(
 
 /* Estimate the negative log-pseudo-likelihood from the change in free energy when one bit is
  * flipped. The bit rotates with the epoch and the row's position in it. An item is one row. */
-__kernel void pseudo_likelihood(
+GROUP_KERNEL void pseudo_likelihood(
   const __global float *x, ulong x_off, const __global float *preactivation,
   ulong preactivation_off, const __global float *weights, ulong weights_off,
   const __global float *bias, ulong bias_off, const __global int *rng_state, ulong rng_state_off,
   __global float *out, ulong out_off, uint inputs, uint units, ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const uint epoch = rng_state[rng_state_off + 2], position = rng_state[rng_state_off + 3];
     const uint bit = (position + (uint)row + epoch) % inputs;
     const float flip = 1 - 2 * x[x_off + row * inputs + bit];
     const __global float *weight_row = weights + weights_off + (ulong)bit * units;
     const __global float *from = preactivation + preactivation_off + row * units;
-    float change = flip * bias[bias_off + bit];
-    uint unit = 0;
+    float change = MEMBER == 0 ? flip * bias[bias_off + bit] : 0;
+    uint unit = MEMBER;
 #if LANES == 16
     float16 changes = 0;
     EACH_16(unit, units) {
@@ -38,11 +38,12 @@ __kernel void pseudo_likelihood(
     }
     change += sum_16(changes);
 #endif
-    for (; unit < units; unit++) {
+    for (; unit < units; unit += TEAM) {
       const float old = from[unit];
       change += activate_1(old + flip * weight_row[unit], ACTIVATION_SOFTPLUS)
               - activate_1(old, ACTIVATION_SOFTPLUS);
     }
-    out[out_off + row] = inputs * activate_1(change, ACTIVATION_SOFTPLUS);
+    change = TEAM_SUM(change);
+    if (MEMBER == 0) out[out_off + row] = inputs * activate_1(change, ACTIVATION_SOFTPLUS);
   }
 }

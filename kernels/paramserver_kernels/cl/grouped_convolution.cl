@@ -74,11 +74,11 @@ __kernel void grouped_convolve_backward_data(
 }
 
 /* An item is one weight. Each example is summed separately, which limits the rounding error. */
-__kernel void grouped_convolve_backward_filter(
+GROUP_KERNEL void grouped_convolve_backward_filter(
   const __global float *x, ulong x_off, const __global float *grad_output, ulong grad_output_off,
   __global float *out, ulong out_off, GEOMETRY, ulong items, int per_thread)
 {
-  EACH_ITEM(item)
+  EACH_TEAM_ITEM(item)
   {
     const int ky = item / kw % kh, channel = item / kw / kh % c, filter = item / kw / kh / c;
     COLUMNS((int)(item % kw))
@@ -88,6 +88,13 @@ __kernel void grouped_convolve_backward_filter(
       const __global float *grads = grad_output + grad_output_off + (example * groups * f + filter) * oh * ow;
       float16 sums = 0;
       float sum = 0;
+#if GPU
+      EACH_SHARE(at, oh * ow) {
+        const int y = at / ow * stride_y - pad_y + ky * dilation_y, ox = at % ow;
+        if (y >= 0 && y < h && ox >= low && ox < high)
+          sum += grads[at] * x[x_off + (plane * h + y) * w + (ox * stride_x + shift)];
+      }
+#else
       for (int oy = 0; oy < oh; oy++) {
         const int y = oy * stride_y - pad_y + ky * dilation_y;
         if (y < 0 || y >= h) continue;
@@ -96,8 +103,10 @@ __kernel void grouped_convolve_backward_filter(
         if (stride_x == 1) EACH_16(ox, high) sums += LOAD16(grad + ox) * LOAD16(from + (ox + shift));
         for (; ox < high; ox++) sum += grad[ox] * from[ox * stride_x + shift];
       }
+#endif
       total += sum + sum_16(sums);
     }
-    out[out_off + item] = total;
+    total = TEAM_SUM(total);
+    if (MEMBER == 0) out[out_off + item] = total;
   }
 }

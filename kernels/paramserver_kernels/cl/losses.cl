@@ -5,7 +5,7 @@
  */
 
 #define LOSS(NAME, TARGET)                                                                         \
-  __kernel void NAME(                                                                              \
+  GROUP_KERNEL void NAME(                                                                          \
     const __global float *output, ulong output_off, const __global TARGET *target,                 \
     ulong target_off, __global float *grad, ulong grad_off, __global float *rows, ulong rows_off,  \
     int n, float weight, int float_labels, ulong items, int per_thread)
@@ -13,10 +13,13 @@
   const __global float *x = output + output_off + row * n;                                         \
   __global float *d = grad + grad_off + row * n;
 #define RESULT(loss, hit)                                                                          \
-  rows[rows_off + row] = (loss)*weight;                                                            \
-  rows[rows_off + items + row] = (hit) ? 1.0f : 0.0f;                                              \
+  const bool is_hit = hit;                                                                         \
+  if (MEMBER == 0) {                                                                               \
+    rows[rows_off + row] = (loss)*weight;                                                          \
+    rows[rows_off + items + row] = is_hit ? 1.0f : 0.0f;                                           \
+  }                                                                                                \
   if (weight != 1)                                                                                 \
-    for (int c = 0; c < n; c++) d[c] *= weight;
+    EACH_SHARE(c, n) d[c] *= weight;
 
 /* A label is an int, or a float's bits if `float_labels` is set. A non-integer is an invalid
  * label. */
@@ -27,14 +30,30 @@ static inline int decode_label(int bits, int float_labels)
   return label >= -1 && label < 0x1p24f && label == floor(label) ? (int)label : INT_MIN;
 }
 
-/* A row labeled -1 is ignored. */
-#define LABEL                                                                                      \
-  const int label = decode_label(target[target_off + row], float_labels);                          \
+/* A row labeled -1 is ignored. A team must not skip its reductions, so it computes such a row like
+ * any other, and then clears it. */
+#define CLEAR_ROW                                                                                  \
+  EACH_SHARE(c, n) d[c] = 0;                                                                       \
+  if (MEMBER == 0) rows[rows_off + row] = rows[rows_off + items + row] = 0;
+#if TEAM == 1
+#define SKIP_IGNORED                                                                               \
   if (label == -1) {                                                                               \
-    for (int c = 0; c < n; c++) d[c] = 0;                                                          \
-    rows[rows_off + row] = rows[rows_off + items + row] = 0;                                       \
+    CLEAR_ROW                                                                                      \
     continue;                                                                                      \
   }
+#else
+#define SKIP_IGNORED
+#endif
+#define LABEL                                                                                      \
+  const int label = decode_label(target[target_off + row], float_labels);                          \
+  SKIP_IGNORED
+#define LABELED_RESULT(loss, hit)                                                                  \
+  RESULT(loss, hit)                                                                                \
+  if (label == -1) { CLEAR_ROW }
+
+#if TEAM == 1
+#define ARGMAX(x) argmax(x, n)
+#define TEAM_TOP(x, top) (top)
 
 /* The index of the first maximum. */
 static inline int argmax(const __global float *x, int n)
@@ -62,21 +81,40 @@ static inline int argmax(const __global float *x, int n)
   }
   return top;
 }
+#else
+#define ARGMAX(x) argmax(x, n, scratch)
+#define TEAM_TOP(x, top) team_top(x, n, top, scratch)
 
-/* Set d to exp(x - highest), and return its sum. */
+/* The index of the first maximum of x[n], from the index `top` of each member's first maximum. An
+ * index of n or more means that there is no candidate. With NaN, the result is any candidate. */
+static inline int team_top(const __global float *x, int n, int top, __local int *scratch)
+{
+  const float own = top < n ? x[top] : -INFINITY, best = TEAM_MAX(own);
+  return TEAM_MIN_INT(own < best ? n : top);
+}
+
+static inline int argmax(const __global float *x, int n, __local int *scratch)
+{
+  int top = MEMBER;
+  EACH_SHARE(c, n) top = x[c] > x[top] ? c : top;
+  return TEAM_TOP(x, top);
+}
+#endif
+
+/* Set this member's share of d to exp(x - row_max), and return its sum. */
 static inline float exponentials(
   const __global float *x, float row_max, __global float *d, int n)
 {
   float16 sums = 0;
   float total = 0;
-  int c = 0;
+  int c = MEMBER;
   for (; LANES == 16 && c < n; c += 16) {
     const float16 e = EXP_16(load_partial(x + c, n - c) - row_max);
     store_partial(d + c, e, n - c);
     if (c + 16 <= n) sums += e;
     else for (int rest = c; rest < n; rest++) total += d[rest];
   }
-  for (; c < n; c++) {
+  for (; c < n; c += TEAM) {
     d[c] = exp(x[c] - row_max);
     total += d[c];
   }
@@ -86,58 +124,67 @@ static inline float exponentials(
 static inline bool has_nan(const __global float *x, int n)
 {
   bool result = false;
-  for (int c = 0; c < n; c++) result |= x[c] != x[c];
+  EACH_SHARE(c, n) result |= x[c] != x[c];
   return result;
 }
 
 /* Softmax shifted by the row's maximum; a label outside 0..n-1 gives NaN. */
 LOSS(softmax_cross_entropy, int)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     ROW
     LABEL
     const bool valid = label >= 0 && label < n;
-    const int top = argmax(x, n);
+    const int top = ARGMAX(x);
     const float row_max = x[top];
     const float picked = valid ? x[label] - row_max : NAN;
-    const float total = exponentials(x, row_max, d, n), factor = valid ? 1 / total : NAN;
-    for (int c = 0; c < n; c++) d[c] *= factor;
-    if (valid) d[label] -= 1;
-    RESULT(log(total) - picked, top == label)
+    const float total = TEAM_SUM(exponentials(x, row_max, d, n)), factor = valid ? 1 / total : NAN;
+    EACH_SHARE(c, n) d[c] *= factor;
+    if (valid && label % TEAM == MEMBER) d[label] -= 1;
+    LABELED_RESULT(log(total) - picked, top == label)
   }
 }
 
 LOSS(mean_squared_error, float)
 {
   const float slope = 2.0f / n;
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     ROW
     const __global float *t = target + target_off + row * n;
-    int top = 0, top_target = 0;
+    int top = MEMBER, top_target = MEMBER;
     float total = 0;
-    for (int c = 0; c < n; c++) {
+    EACH_SHARE(c, n) {
       const float difference = x[c] - t[c];
       total += difference * difference;
       if (x[c] > x[top]) top = c;
       if (t[c] > t[top_target]) top_target = c;
       d[c] = slope * difference;
     }
-    RESULT(total / n, top == top_target)
+    total = TEAM_SUM(total);
+    RESULT(total / n, TEAM_TOP(x, top) == TEAM_TOP(t, top_target))
   }
 }
 
 /* Computed from logits; using e = exp(-|x|) avoids overflow. */
 LOSS(binary_cross_entropy, float)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     ROW
     const __global float *t = target + target_off + row * n;
     const float slope = 1.0f / n;
     float total = 0;
     bool hit = true;
+#if GPU
+    EACH_SHARE(c, n) {
+      const float logit = x[c], e = exp(-fabs(logit));
+      total += (logit < 0 ? 0 : logit) - logit * t[c] + log1p(e);
+      hit = hit && (logit > 0) == (t[c] > 0.5f);
+      d[c] = ((logit < 0 ? e : 1) / (1 + e) - t[c]) * slope;
+    }
+#else
     for (int c = 0; c < n; c += 16) {
       const int count = min(16, n - c);
       const float16 logits = load_partial(x + c, count), targets = load_partial(t + c, count);
@@ -149,24 +196,27 @@ LOSS(binary_cross_entropy, float)
         hit = hit && (x[c + lane] > 0) == (t[c + lane] > 0.5f);
       }
     }
-    RESULT(total / n, hit)
+#endif
+    total = TEAM_SUM(total);
+    RESULT(total / n, !TEAM_ANY(!hit))
   }
 }
 
 LOSS(mean_absolute_error, float)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     ROW
     const __global float *t = target + target_off + row * n;
     const float slope = 1.0f / n;
     float total = 0;
-    for (int c = 0; c < n; c++) {
+    EACH_SHARE(c, n) {
       const float difference = x[c] - t[c];
       total += fabs(difference);
       d[c] = difference > 0 ? slope : difference < 0 ? -slope : difference;
     }
-    RESULT(total / n, argmax(x, n) == argmax(t, n))
+    total = TEAM_SUM(total);
+    RESULT(total / n, ARGMAX(x) == ARGMAX(t))
   }
 }
 
@@ -174,67 +224,75 @@ LOSS(mean_absolute_error, float)
  * class. */
 LOSS(hinge, int)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     ROW
     LABEL
-    const bool valid = label >= 0 && label < n && !has_nan(x, n);
-    int runner_up = label == 0 ? 1 : 0;
-    for (int c = runner_up + 1; c < n; c++)
+    const bool valid = !TEAM_ANY(has_nan(x, n)) && label >= 0 && label < n;
+    int runner_up = label == MEMBER ? MEMBER + TEAM : MEMBER;
+    for (int c = runner_up + TEAM; c < n; c += TEAM)
       if (c != label && x[c] > x[runner_up]) runner_up = c;
+    runner_up = TEAM_TOP(x, runner_up);
     const float margin = !valid ? NAN : runner_up < n ? 1 + x[runner_up] - x[label] : 0;
     const float slope = !valid ? NAN : margin > 0 ? 1 : 0;
-    for (int c = 0; c < n; c++) d[c] = c == label ? -slope : c == runner_up || !valid ? slope : 0;
-    RESULT(margin < 0 ? 0 : margin, argmax(x, n) == label)
+    EACH_SHARE(c, n) d[c] = c == label ? -slope : c == runner_up || !valid ? slope : 0;
+    LABELED_RESULT(margin < 0 ? 0 : margin, ARGMAX(x) == label)
   }
 }
 
 /* Multiply each row's loss and gradient by the weight of its class. */
-__kernel void weight_classes(
+GROUP_KERNEL void weight_classes(
   const __global int *target, ulong target_off, const __global float *weights, ulong weights_off,
   __global float *grad, ulong grad_off, __global float *rows, ulong rows_off, int n,
   int float_labels, ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const int label = decode_label(target[target_off + row], float_labels);
-    if (label < 0 || label >= n) continue;
-    const float weight = weights[weights_off + label];
-    rows[rows_off + row] *= weight;
-    for (int c = 0; c < n; c++) grad[grad_off + row * n + c] *= weight;
+    if (label >= 0 && label < n) {
+      const float weight = weights[weights_off + label];
+      if (MEMBER == 0) rows[rows_off + row] *= weight;
+      EACH_SHARE(c, n) grad[grad_off + row * n + c] *= weight;
+    }
   }
 }
 
 /* Multiply each row's loss, correctness flag and gradient by the row's weight. */
-__kernel void weight_samples(
+GROUP_KERNEL void weight_samples(
   const __global float *weights, ulong weights_off, __global float *grad, ulong grad_off,
   __global float *rows, ulong rows_off, int n, ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const float weight = weights[weights_off + row];
-    rows[rows_off + row] *= weight;
-    rows[rows_off + items + row] *= weight;
-    for (int c = 0; c < n; c++) grad[grad_off + row * n + c] *= weight;
+    if (MEMBER == 0) {
+      rows[rows_off + row] *= weight;
+      rows[rows_off + items + row] *= weight;
+    }
+    EACH_SHARE(c, n) grad[grad_off + row * n + c] *= weight;
   }
 }
 
-/* Sum the losses and correctness flags of rows[2,count] sequentially, as a single item. The losses
- * use compensated summation (Kahan 1965), so that solvers can compare sums over many rows. */
-__kernel void sum_rows(
+/* Sum the losses and correctness flags of rows[2,count], as a single item. Each member sums its
+ * losses with compensation (Kahan 1965), so that solvers can compare sums over many rows. */
+GROUP_KERNEL void sum_rows(
   const __global float *rows, ulong rows_off, __global float *stats, ulong stats_off, int count,
   ulong items, int per_thread)
 {
-  EACH_ITEM(item)
+  EACH_TEAM_ITEM(item)
   {
     float loss = 0, compensation = 0, hit = 0;
-    for (int row = 0; row < count; row++) {
+    EACH_SHARE(row, count) {
       const float next = rows[rows_off + row] - compensation, sum = loss + next;
       compensation = isfinite(sum) ? (sum - loss) - next : 0;
       loss = sum;
       hit += rows[rows_off + count + row];
     }
-    stats[stats_off] = loss;
-    stats[stats_off + 1] = hit;
+    loss = TEAM_SUM(loss);
+    hit = TEAM_SUM(hit);
+    if (MEMBER == 0) {
+      stats[stats_off] = loss;
+      stats[stats_off + 1] = hit;
+    }
   }
 }

@@ -18,7 +18,6 @@
   }                                                                                                \
   if (x < stop) { STATEMENT(16, float16, LOAD_PARTIAL, STORE_PARTIAL) }
 #else
-#define STORE1(p, v) *(p) = v
 #define ROW(STATEMENT)                                                                             \
   for (; x < stop; x++, i++, g++, h++) { STATEMENT(1, float, *, STORE1) }
 #endif

@@ -5,7 +5,6 @@
 
 #pragma OPENCL FP_CONTRACT OFF
 
-#define STORE1(p, v) *(p) = v
 #define PLAIN(p) *(p)
 
 #define ARRAY(i) const __global float *a##i, ulong a##i##_off
@@ -106,15 +105,15 @@ __kernel void transpose(
   }
 }
 
-/* The dot product and the squared distance of two rows. */
+/* This member's share of the dot product and of the squared distance of two rows. */
 #define ROW_SUM(NAME, TERM)                                                                        \
   static inline float NAME(const __global float *a, const __global float *b, int n)                \
   {                                                                                                \
     float16 sums = 0;                                                                              \
     float sum = 0;                                                                                 \
-    int c = 0;                                                                                     \
+    int c = MEMBER;                                                                                \
     EACH_16(c, n) sums += TERM(LOAD16);                                                            \
-    for (; c < n; c++) sum += TERM(PLAIN);                                                         \
+    for (; c < n; c += TEAM) sum += TERM(PLAIN);                                                   \
     return sum + sum_16(sums);                                                                     \
   }
 #define PRODUCT(LOAD) LOAD(a + c) * LOAD(b + c)
@@ -127,63 +126,66 @@ static inline float inverse_norm(float square) { return square == 0 ? 0 : 1 / sq
 
 /* Write an expression to each element of a row. */
 #define EACH_OF_ROW(EXPRESSION)                                                                    \
-  int c = 0;                                                                                       \
+  int c = MEMBER;                                                                                  \
   EACH_16(c, n) STORE16(to + c, EXPRESSION(LOAD16));                                               \
-  for (; c < n; c++) to[c] = EXPRESSION(PLAIN);
+  for (; c < n; c += TEAM) to[c] = EXPRESSION(PLAIN);
 
 /* Divide a row [n] by its L2 norm. An item is one row. */
-__kernel void l2_normalize(
+GROUP_KERNEL void l2_normalize(
   const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, ulong items,
   int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *from = x + x_off + row * n;
     __global float *to = out + out_off + row * n;
-    const float inverse = inverse_norm(dot_product(from, from, n));
+    const float inverse = inverse_norm(TEAM_SUM(dot_product(from, from, n)));
 #define UNIT(LOAD) LOAD(from + c) * inverse
     EACH_OF_ROW(UNIT)
   }
 }
 
 /* The gradient of l2_normalize: the component of grad_output orthogonal to x, divided by the norm. */
-__kernel void l2_normalize_gradient(
+GROUP_KERNEL void l2_normalize_gradient(
   const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
   __global float *out, ulong out_off, int n, ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *d = grad_output + grad_output_off + row * n;
     const __global float *from = x + x_off + row * n;
     __global float *to = out + out_off + row * n;
-    const float inverse = inverse_norm(dot_product(from, from, n));
-    const float projection = dot_product(d, from, n) * inverse;
+    const float inverse = inverse_norm(TEAM_SUM(dot_product(from, from, n)));
+    const float projection = TEAM_SUM(dot_product(d, from, n)) * inverse;
 #define ORTHOGONAL(LOAD) (LOAD(d + c) - LOAD(from + c) * inverse * projection) * inverse
     EACH_OF_ROW(ORTHOGONAL)
   }
 }
 
 /* The L2 distance between two rows [n]. An item is one pair of rows. */
-__kernel void row_distances(
+GROUP_KERNEL void row_distances(
   const __global float *a, ulong a_off, const __global float *b, ulong b_off, __global float *out,
   ulong out_off, int n, ulong items, int per_thread)
 {
-  EACH_ITEM(row)
-  out[out_off + row] = sqrt(squared_distance(a + a_off + row * n, b + b_off + row * n, n));
+  EACH_TEAM_ITEM(row)
+  {
+    const float square = TEAM_SUM(squared_distance(a + a_off + row * n, b + b_off + row * n, n));
+    if (MEMBER == 0) out[out_off + row] = sqrt(square);
+  }
 }
 
 /* The gradient of row_distances with respect to a; 0 where the rows are equal. */
-__kernel void row_distances_gradient(
+GROUP_KERNEL void row_distances_gradient(
   const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
   const __global float *b, ulong b_off, __global float *out, ulong out_off, int n,
   ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *row_a = a + a_off + row * n, *from = b + b_off + row * n;
     __global float *to = out + out_off + row * n;
     const float factor =
-      grad_output[grad_output_off + row] * inverse_norm(squared_distance(row_a, from, n));
+      grad_output[grad_output_off + row] * inverse_norm(TEAM_SUM(squared_distance(row_a, from, n)));
 #define SCALED_DIFFERENCE(LOAD) (LOAD(row_a + c) - LOAD(from + c)) * factor
     EACH_OF_ROW(SCALED_DIFFERENCE)
   }

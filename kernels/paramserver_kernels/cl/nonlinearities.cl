@@ -93,28 +93,30 @@ __kernel void nonlinearity_gradient(
 }
 
 /* An item is one row of n elements; y is the softmax's output. */
-__kernel void softmax_gradient(
+GROUP_KERNEL void softmax_gradient(
   const __global float *grad_output, ulong grad_output_off, const __global float *y, ulong y_off,
   __global float *out, ulong out_off, int n, ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *grad = grad_output + grad_output_off + row * n, *p = y + y_off + row * n;
     float mean = 0;
-    for (int i = 0; i < n; i++) mean += grad[i] * p[i];
-    for (int i = 0; i < n; i++) out[out_off + row * n + i] = p[i] * (grad[i] - mean);
+    EACH_SHARE(i, n) mean += grad[i] * p[i];
+    mean = TEAM_SUM(mean);
+    EACH_SHARE(i, n) out[out_off + row * n + i] = p[i] * (grad[i] - mean);
   }
 }
 
 /* An item is one row of n elements. */
-__kernel void any_differs(
+GROUP_KERNEL void any_differs(
   const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, float value,
   ulong items, int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     bool differs = false;
-    for (int i = 0; i < n; i++) differs |= x[x_off + row * n + i] != value;
-    out[out_off + row] = differs;
+    EACH_SHARE(i, n) differs |= x[x_off + row * n + i] != value;
+    differs = TEAM_ANY(differs);
+    if (MEMBER == 0) out[out_off + row] = differs;
   }
 }

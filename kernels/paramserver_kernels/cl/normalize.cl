@@ -1,20 +1,18 @@
 /* Layer normalization (of rows) and batch normalization (of channels).
  *
- * A matrix is summed down its columns, sequentially. Images are first summed per plane (feature
+ * A matrix is summed down its columns. Images are first summed per plane (feature
  * map) into sums[B,C], whose columns are then summed the same way, so the order depends only on
  * the shapes. A plane has `size` elements; with size 1 the array is a matrix, and adjacent
  * elements belong to different channels.
  */
 
-#define STORE1(p, v) *(p) = v
-
-/* Sum an expression over 0 <= c < n: vectorized, with a scalar remainder. */
+/* Sum an expression over this member's share of 0 <= c < n: vectorized, with a scalar remainder. */
 #define SUM(n, EXPRESSION)                                                                         \
   float16 sums_16 = 0;                                                                             \
   float sum = 0;                                                                                   \
-  int c = 0;                                                                                       \
+  int c = MEMBER;                                                                                  \
   EACH_16(c, n) sums_16 += EXPRESSION(LOAD16);                                                     \
-  for (; c < n; c++) sum += EXPRESSION(*);                                                         \
+  for (; c < n; c += TEAM) sum += EXPRESSION(*);                                                   \
   sum += sum_16(sums_16);
 
 #define IDENTITY(LOAD) LOAD(x + c)
@@ -41,36 +39,38 @@ static inline float products_of(
 }
 
 /* An item is one row [n]. Its mean and inverse standard deviation are saved in moments[2,items]. */
-__kernel void layer_norm(
+GROUP_KERNEL void layer_norm(
   const __global float *x, ulong x_off, const __global float *gain, ulong gain_off,
   const __global float *bias, ulong bias_off, __global float *out, ulong out_off,
   __global float *moments, ulong moments_off, int n, float epsilon, ulong items, int per_thread)
 {
   gain += gain_off;
   bias += bias_off;
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *from = x + x_off + row * n;
     __global float *to = out + out_off + row * n;
-    const float mean = sum_of(from, n) / n;
-    const float inv_std = 1 / sqrt(squares_of(from, mean, n) / n + epsilon);
-    int c = 0;
+    const float mean = TEAM_SUM(sum_of(from, n)) / n;
+    const float inv_std = 1 / sqrt(TEAM_SUM(squares_of(from, mean, n)) / n + epsilon);
+    int c = MEMBER;
     EACH_16(c, n)
     STORE16(to + c, (LOAD16(from + c) - mean) * inv_std * LOAD16(gain + c) + LOAD16(bias + c));
-    for (; c < n; c++) to[c] = (from[c] - mean) * inv_std * gain[c] + bias[c];
-    moments[moments_off + row] = mean;
-    moments[moments_off + items + row] = inv_std;
+    for (; c < n; c += TEAM) to[c] = (from[c] - mean) * inv_std * gain[c] + bias[c];
+    if (MEMBER == 0) {
+      moments[moments_off + row] = mean;
+      moments[moments_off + items + row] = inv_std;
+    }
   }
 }
 
 /* The input gradient. An item is one row; `out` may alias grad_output. */
-__kernel void layer_norm_gradient(
+GROUP_KERNEL void layer_norm_gradient(
   const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
   const __global float *gain, ulong gain_off, const __global float *moments, ulong moments_off,
   __global float *out, ulong out_off, int n, ulong items, int per_thread)
 {
   const __global float *g = gain + gain_off;
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *d = grad_output + grad_output_off + row * n;
     const __global float *from = x + x_off + row * n;
@@ -78,26 +78,26 @@ __kernel void layer_norm_gradient(
     const float mean = moments[moments_off + row], inv_std = moments[moments_off + items + row];
     float16 first_16 = 0, second_16 = 0;
     float first = 0, second = 0;
-    int c = 0;
+    int c = MEMBER;
     EACH_16(c, n)
     {
       const float16 grad = LOAD16(d + c) * LOAD16(g + c);
       first_16 += grad;
       second_16 += grad * (LOAD16(from + c) - mean);
     }
-    for (; c < n; c++) {
+    for (; c < n; c += TEAM) {
       first += d[c] * g[c];
       second += d[c] * g[c] * (from[c] - mean);
     }
-    first = (first + sum_16(first_16)) / n;
-    second = (second + sum_16(second_16)) / n * inv_std * inv_std;
-    c = 0;
+    first = TEAM_SUM(first + sum_16(first_16)) / n;
+    second = TEAM_SUM(second + sum_16(second_16)) / n * inv_std * inv_std;
+    c = MEMBER;
     EACH_16(c, n)
     {
       const float16 grad = LOAD16(d + c) * LOAD16(g + c);
       STORE16(to + c, inv_std * (grad - first - (LOAD16(from + c) - mean) * second));
     }
-    for (; c < n; c++) to[c] = inv_std * (d[c] * g[c] - first - (from[c] - mean) * second);
+    for (; c < n; c += TEAM) to[c] = inv_std * (d[c] * g[c] - first - (from[c] - mean) * second);
   }
 }
 
@@ -105,88 +105,89 @@ __kernel void layer_norm_gradient(
  * (layer norm) or per column (batch norm). */
 #define COLUMN_PRODUCTS(T, LOAD, STORE, MEAN, INVERSE)                                             \
   T products = 0, sums = 0;                                                                        \
-  for (int row = 0; row < rows; row++) {                                                           \
+  EACH_COLUMN_SHARE(row, rows) {                                                                   \
     const T grad = LOAD(grad_output + row * items + column);                                       \
-    products += grad * ((LOAD(x + row * items + column) - MEAN(LOAD)) * INVERSE(LOAD));            \
+    products += grad * ((LOAD(x + row * items + column) - MEAN) * INVERSE);                        \
     sums += grad;                                                                                  \
   }                                                                                                \
-  STORE(grad_gain + gain_off + column, products);                                                  \
-  STORE(grad_bias + bias_off + column, sums);
+  products = TEAM_SUM(products);                                                                   \
+  sums = TEAM_SUM(sums);                                                                           \
+  if (OWNS_COLUMN) {                                                                               \
+    STORE(grad_gain + gain_off + column, products);                                                \
+    STORE(grad_bias + bias_off + column, sums);                                                    \
+  }
 
-#define PRODUCTS_KERNEL(NAME, MEAN, INVERSE)                                                       \
-  __kernel void NAME(                                                                              \
+#define PRODUCTS_KERNEL(NAME, STATEMENT)                                                           \
+  GROUP_KERNEL void NAME(                                                                          \
     const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,\
     const __global float *moments, ulong moments_off, __global float *grad_gain, ulong gain_off,   \
     __global float *grad_bias, ulong bias_off, int rows, ulong items, int per_thread)              \
   {                                                                                                \
-    ELEMENT_RANGE                                                                                  \
-    ulong column = first;                                                                          \
     grad_output += grad_output_off;                                                                \
     x += x_off;                                                                                    \
     moments += moments_off;                                                                        \
-    EACH_16(column, end) { COLUMN_PRODUCTS(float16, LOAD16, STORE16, MEAN, INVERSE) }              \
-    for (; column < end; column++) { COLUMN_PRODUCTS(float, *, STORE1, MEAN, INVERSE) }            \
+    EACH_TEAM_COLUMN(STATEMENT)                                                                    \
   }
 
-#define ROW_MEAN(LOAD) moments[row]
-#define ROW_INVERSE(LOAD) moments[rows + row]
-PRODUCTS_KERNEL(layer_norm_products, ROW_MEAN, ROW_INVERSE)
+#define WITH_ROW_MOMENTS(T, LOAD, STORE, ROOT)                                                     \
+  COLUMN_PRODUCTS(T, LOAD, STORE, moments[row], moments[rows + row])
+PRODUCTS_KERNEL(layer_norm_products, WITH_ROW_MOMENTS)
 
-#define COLUMN_MEAN(LOAD) LOAD(moments + column)
-#define COLUMN_INVERSE(LOAD) LOAD(moments + items + column)
-PRODUCTS_KERNEL(column_products, COLUMN_MEAN, COLUMN_INVERSE)
+#define WITH_COLUMN_MOMENTS(T, LOAD, STORE, ROOT)                                                  \
+  COLUMN_PRODUCTS(T, LOAD, STORE, LOAD(moments + column), LOAD(moments + items + column))
+PRODUCTS_KERNEL(column_products, WITH_COLUMN_MOMENTS)
 
 /* The mean and inverse standard deviation of each column of x[rows,items]. An item is one column. */
-__kernel void column_moments(
+GROUP_KERNEL void column_moments(
   const __global float *x, ulong x_off, __global float *moments, ulong moments_off, int rows,
   float epsilon, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong column = first;
   const float count = rows;
   x += x_off;
   moments += moments_off;
 #define COLUMN_MOMENTS(T, LOAD, STORE, ROOT)                                                       \
   T sum = 0, squares = 0;                                                                          \
-  for (int row = 0; row < rows; row++) sum += LOAD(x + row * items + column);                      \
-  const T mean = sum / count;                                                                      \
-  STORE(moments + column, mean);                                                                   \
-  for (int row = 0; row < rows; row++) {                                                           \
+  EACH_COLUMN_SHARE(row, rows) sum += LOAD(x + row * items + column);                              \
+  const T mean = TEAM_SUM(sum) / count;                                                            \
+  if (OWNS_COLUMN) STORE(moments + column, mean);                                                  \
+  EACH_COLUMN_SHARE(row, rows) {                                                                   \
     const T difference = LOAD(x + row * items + column) - mean;                                    \
     squares += difference * difference;                                                            \
   }                                                                                                \
-  STORE(moments + items + column, 1 / ROOT(squares / count + epsilon));
-  EACH_16(column, end) { COLUMN_MOMENTS(float16, LOAD16, STORE16, SQRT_16) }
-  for (; column < end; column++) { COLUMN_MOMENTS(float, *, STORE1, sqrt) }
+  squares = TEAM_SUM(squares);                                                                     \
+  if (OWNS_COLUMN) STORE(moments + items + column, 1 / ROOT(squares / count + epsilon));
+  EACH_TEAM_COLUMN(COLUMN_MOMENTS)
 }
 
 /* Sum each plane. An item is one plane. */
-__kernel void plane_sums(
+GROUP_KERNEL void plane_sums(
   const __global float *x, ulong x_off, __global float *sums, ulong sums_off, int size, ulong items,
   int per_thread)
 {
-  EACH_ITEM(plane) sums[sums_off + plane] = sum_of(x + x_off + plane * size, size);
+  EACH_TEAM_ITEM(plane)
+  {
+    const float sum = TEAM_SUM(sum_of(x + x_off + plane * size, size));
+    if (MEMBER == 0) sums[sums_off + plane] = sum;
+  }
 }
 
 /* Sum one column of sums[rows,items]. */
 #define COLUMN_SUM(T, LOAD)                                                                        \
   T sum = 0;                                                                                       \
-  for (int row = 0; row < rows; row++) sum += LOAD(sums + row * items + c);
+  EACH_COLUMN_SHARE(row, rows) sum += LOAD(sums + row * items + column);                           \
+  sum = TEAM_SUM(sum);
 
 /* The mean of each channel's `count` elements. An item is one channel. */
-__kernel void channel_means(
+GROUP_KERNEL void channel_means(
   const __global float *sums, ulong sums_off, __global float *moments, ulong moments_off, int rows,
   float count, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong c = first;
   sums += sums_off;
   moments += moments_off;
-#define MEAN(T, LOAD, STORE)                                                                       \
+#define MEAN(T, LOAD, STORE, ROOT)                                                                 \
   COLUMN_SUM(T, LOAD)                                                                              \
-  STORE(moments + c, sum / count);
-  EACH_16(c, end) { MEAN(float16, LOAD16, STORE16) }
-  for (; c < end; c++) { MEAN(float, *, STORE1) }
+  if (OWNS_COLUMN) STORE(moments + column, sum / count);
+  EACH_TEAM_COLUMN(MEAN)
 }
 
 /* Loop over a work-item's elements in runs of one channel, or of consecutive channels if `size` is
@@ -208,30 +209,31 @@ __kernel void channel_means(
   }
 
 /* The sum of squared deviations from the channel's mean. An item is one plane. */
-__kernel void plane_squares(
+GROUP_KERNEL void plane_squares(
   const __global float *a, ulong a_off, const __global float *moments, ulong moments_off,
   __global float *sums, ulong sums_off, ulong channels, ulong size, ulong items, int per_thread)
 {
   a += a_off;
   moments += moments_off;
   sums += sums_off;
-  EACH_ITEM(plane) sums[plane] = squares_of(a + plane * size, moments[plane % channels], size);
+  EACH_TEAM_ITEM(plane)
+  {
+    const float sum = TEAM_SUM(squares_of(a + plane * size, moments[plane % channels], size));
+    if (MEMBER == 0) sums[plane] = sum;
+  }
 }
 
 /* The inverse standard deviation of each channel. An item is one channel. */
-__kernel void channel_deviations(
+GROUP_KERNEL void channel_deviations(
   const __global float *sums, ulong sums_off, __global float *moments, ulong moments_off, int rows,
   float count, float epsilon, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong c = first;
   sums += sums_off;
   moments += moments_off;
 #define DEVIATION(T, LOAD, STORE, ROOT)                                                            \
   COLUMN_SUM(T, LOAD)                                                                              \
-  STORE(moments + items + c, 1 / ROOT(sum / count + epsilon));
-  EACH_16(c, end) { DEVIATION(float16, LOAD16, STORE16, SQRT_16) }
-  for (; c < end; c++) { DEVIATION(float, *, STORE1, sqrt) }
+  if (OWNS_COLUMN) STORE(moments + items + column, 1 / ROOT(sum / count + epsilon));
+  EACH_TEAM_COLUMN(DEVIATION)
 }
 
 /* The amount to subtract from the running statistics to move them toward the minibatch's mean and
@@ -286,7 +288,7 @@ __kernel void batch_normalize(
 
 /* Sum grad_output, and grad_output times the normalized input, into sums[2,items]. An item is one
  * plane. */
-__kernel void plane_products(
+GROUP_KERNEL void plane_products(
   const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
   const __global float *moments, ulong moments_off, __global float *sums, ulong sums_off,
   ulong channels, ulong size, ulong items, int per_thread)
@@ -295,13 +297,16 @@ __kernel void plane_products(
   a += a_off;
   moments += moments_off;
   sums += sums_off;
-  EACH_ITEM(plane)
+  EACH_TEAM_ITEM(plane)
   {
     const ulong c = plane % channels;
     const __global float *d = grad_output + plane * size;
-    sums[plane] = sum_of(d, size);
-    sums[items + plane] =
-      products_of(d, a + plane * size, moments[c], size) * moments[channels + c];
+    const float sum = TEAM_SUM(sum_of(d, size));
+    const float products = TEAM_SUM(products_of(d, a + plane * size, moments[c], size));
+    if (MEMBER == 0) {
+      sums[plane] = sum;
+      sums[items + plane] = products * moments[channels + c];
+    }
   }
 }
 

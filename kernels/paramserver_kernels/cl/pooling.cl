@@ -1,7 +1,8 @@
 /* Max and average pooling of x[B,C,H,W]. An item is one plane [H,W].
  *
  * The backward pass recomputes each window's argmax (the first maximum), so no indices are saved.
- * Windows may overlap, so a single work-item accumulates a plane's gradient, window by window.
+ * Windows may overlap, so on a CPU a single work-item accumulates a plane's gradient, window by
+ * window. On a GPU a team shares the plane, and each input element gathers from its windows.
  * `derivative` is the code of the activation that produced x.
  */
 
@@ -28,6 +29,78 @@ static inline float window_max(
     for (int x = x_first; x < x_end; x++) best = LARGER(best, from[y * w + x]);
   return best;
 }
+
+#if GPU
+
+/* The members share the windows, or the elements of the only window, as in global pooling. */
+#define POOL(NAME, START, COMBINED, REDUCED, RESULT)                                               \
+  GROUP_KERNEL void NAME(                                                                          \
+    const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY,            \
+    ulong items, int per_thread)                                                                   \
+  {                                                                                                \
+    EACH_TEAM_ITEM(item)                                                                           \
+    const __global float *from = x + x_off + item * h * w;                                         \
+    __global float *to = out + out_off + item * oh * ow;                                           \
+    const bool is_shared = oh * ow == 1;                                                           \
+    float value = START;                                                                           \
+    int count = 1;                                                                                 \
+    for (int at = is_shared ? 0 : MEMBER; at < oh * ow; at += TEAM) {                              \
+      const int oy = at / ow, ox = at % ow;                                                        \
+      WINDOW                                                                                       \
+      const int width = x_end - x_first;                                                           \
+      count = (y_end - y_first) * width;                                                           \
+      value = START;                                                                               \
+      for (int i = is_shared ? MEMBER : 0; i < count; i += is_shared ? TEAM : 1) {                 \
+        const float next = from[(y_first + i / width) * w + x_first + i % width];                  \
+        value = COMBINED;                                                                          \
+      }                                                                                            \
+      if (!is_shared) to[at] = RESULT;                                                             \
+    }                                                                                              \
+    value = REDUCED(value);                                                                        \
+    if (is_shared && MEMBER == 0) to[0] = RESULT;                                                  \
+  }
+POOL(max_pool, -INFINITY, LARGER(value, next), TEAM_MAX, value)
+POOL(mean_pool, 0, value + next, TEAM_SUM, value / count)
+
+/* Whether from[own] is the first maximum of a window. A window with NaN has none. */
+static inline bool is_first_max(
+  const __global float *from, int own, int w, int y_first, int y_end, int x_first, int x_end)
+{
+  for (int y = y_first; y < y_end; y++)
+    for (int at = y * w + x_first; at < y * w + x_end; at++)
+      if (!(at < own ? from[at] < from[own] : from[at] <= from[own])) return false;
+  return true;
+}
+
+/* Loop over the windows along one axis that contain the position i. */
+#define EACH_COVERING(o, count, i, window, stride, pad)                                            \
+  for (int o = max(i + pad - window + stride, 0) / stride; o < count && o * stride <= i + pad; o++)
+
+/* SHARE is the part of a window's gradient `grad` that goes to the element input[at]. */
+#define POOL_GRADIENT(NAME, SHARE)                                                                 \
+  GROUP_KERNEL void NAME(                                                                          \
+    const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,\
+    __global float *out, ulong out_off, GEOMETRY, int derivative, ulong items, int per_thread)     \
+  {                                                                                                \
+    EACH_TEAM_ITEM(item)                                                                           \
+    const __global float *from = grad_output + grad_output_off + item * oh * ow;                   \
+    const __global float *input = x + x_off + item * h * w;                                        \
+    EACH_SHARE(at, h * w) {                                                                        \
+      float sum = 0;                                                                               \
+      EACH_COVERING(oy, oh, at / w, window_y, stride_y, pad_y)                                     \
+        EACH_COVERING(ox, ow, at % w, window_x, stride_x, pad_x) {                                 \
+          WINDOW                                                                                   \
+          const float grad = from[oy * ow + ox];                                                   \
+          sum += SHARE;                                                                            \
+        }                                                                                          \
+      out[out_off + item * h * w + at] = derivative ? backward_1(sum, input[at], derivative) : sum;\
+    }                                                                                              \
+  }
+POOL_GRADIENT(
+  max_pool_gradient, is_first_max(input, at, w, y_first, y_end, x_first, x_end) ? grad : 0)
+POOL_GRADIENT(mean_pool_gradient, grad / ((y_end - y_first) * (x_end - x_first)))
+
+#else
 
 __kernel void max_pool(
   const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY, ulong items,
@@ -177,3 +250,5 @@ __kernel void mean_pool_gradient(
         to[position] = backward_1(to[position], x[x_off + item * h * w + position], derivative);
   }
 }
+
+#endif

@@ -1,7 +1,8 @@
 /* Reductions with a fixed summation order.
  *
  * FP contraction is off, so results are bit-identical to the NumPy references, which perform the
- * same operations in the same order.
+ * same operations in the same order. The exception is column_sum on a GPU,
+ * where a team shares a column.
  */
 
 #pragma OPENCL FP_CONTRACT OFF
@@ -9,38 +10,41 @@
 #define CHUNK 256
 
 /* Sum the rows of a[rows,items] into out[items]. */
-__kernel void column_sum(
+GROUP_KERNEL void column_sum(
   const __global float *a, ulong a_off, __global float *out, ulong out_off, int rows, ulong items,
   int per_thread)
 {
-  ELEMENT_RANGE
-  ulong column = first;
   a += a_off;
   out += out_off;
-  EACH_16(column, end)
-  {
-    float16 sum = 0;
-    for (int row = 0; row < rows; row++) sum += LOAD16(a + row * items + column);
-    STORE16(out + column, sum);
-  }
-  for (; column < end; column++) {
-    float sum = 0;
-    for (int row = 0; row < rows; row++) sum += a[row * items + column];
-    out[column] = sum;
-  }
+#define COLUMN_SUM(T, LOAD, STORE, ROOT)                                                           \
+  T sum = 0;                                                                                       \
+  EACH_COLUMN_SHARE(row, rows) sum += LOAD(a + row * items + column);                              \
+  sum = TEAM_SUM(sum);                                                                             \
+  if (OWNS_COLUMN) STORE(out + column, sum);
+  EACH_TEAM_COLUMN(COLUMN_SUM)
 }
 
 /* Sum a[size] in chunks of 256, one per item. The first pass sums (a * factor)^2; later passes sum
  * the partial sums until one is left. Each chunk is accumulated in 16 lanes and then reduced
- * pairwise, so the summation order depends only on the size. */
-__kernel void sum_chunks(
+ * pairwise, so the summation order depends only on the size. On a GPU, the lanes are the 16 members
+ * of a team. */
+GROUP_KERNEL void sum_chunks(
   const __global float *a, ulong a_off, __global float *out, ulong out_off, ulong size,
   float factor, int squares, ulong items, int per_thread)
 {
   a += a_off;
-  EACH_ITEM(chunk)
+  EACH_TEAM_ITEM(chunk)
   {
     const ulong stop = min((chunk + 1) * CHUNK, size);
+#if GPU
+    float sum = 0;
+    for (ulong x = chunk * CHUNK + MEMBER; x < stop; x += TEAM) {
+      const float scaled = a[x] * factor;
+      sum += squares ? scaled * scaled : a[x];
+    }
+    sum = TEAM_SUM(sum);
+    if (MEMBER == 0) out[out_off + chunk] = sum;
+#else
     float16 sum = 0;
     for (ulong x = chunk * CHUNK; x < stop; x += 16) {
       float16 value = 0;
@@ -55,5 +59,6 @@ __kernel void sum_chunks(
       sum = sum + value;
     }
     out[out_off + chunk] = sum_16(sum);
+#endif
   }
 }

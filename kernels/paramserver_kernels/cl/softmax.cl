@@ -1,11 +1,11 @@
 /* Softmax. An item is one row [n]; the summation order depends only on n. */
 
-/* The maximum of a row. The result for NaN does not matter, because NaN propagates through the
- * sum. */
+/* The maximum of this member's share of a row. The result for NaN does not matter, because NaN
+ * propagates through the sum. */
 static inline float max_of(const __global float *x, int n)
 {
-  float row_max = x[0];
-  int c = 0;
+  float row_max = TEAM == 1 ? x[0] : -INFINITY;
+  int c = MEMBER;
   if (LANES == 16 && n >= 16) {
     float16 running_max = LOAD16(x);
     EACH_16(c, n)
@@ -17,22 +17,22 @@ static inline float max_of(const __global float *x, int n)
     *(float16 *)lanes = running_max;
     for (int lane = 0; lane < 16; lane++) row_max = lanes[lane] > row_max ? lanes[lane] : row_max;
   }
-  for (; c < n; c++) row_max = x[c] > row_max ? x[c] : row_max;
+  for (; c < n; c += TEAM) row_max = x[c] > row_max ? x[c] : row_max;
   return row_max;
 }
 
-__kernel void softmax(
+GROUP_KERNEL void softmax(
   const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, ulong items,
   int per_thread)
 {
-  EACH_ITEM(row)
+  EACH_TEAM_ITEM(row)
   {
     const __global float *from = x + x_off + row * n;
     __global float *to = out + out_off + row * n;
-    const float row_max = max_of(from, n);
+    const float row_max = TEAM_MAX(max_of(from, n));
     float16 sums = 0;
     float total = 0;
-    int c = 0;
+    int c = MEMBER;
     EACH_16(c, n)
     {
       const float16 e = EXP_16(LOAD16(from + c) - row_max);
@@ -41,13 +41,13 @@ __kernel void softmax(
     }
     if (LANES == 16 && c < n)
       store_partial(to + c, EXP_16(load_partial(from + c, n - c) - row_max), n - c);
-    for (; c < n; c++) {
+    for (; c < n; c += TEAM) {
       if (LANES != 16) to[c] = exp(from[c] - row_max);
       total += to[c];
     }
-    total += sum_16(sums);
-    c = 0;
+    total = TEAM_SUM(total + sum_16(sums));
+    c = MEMBER;
     EACH_16(c, n) STORE16(to + c, LOAD16(to + c) / total);
-    for (; c < n; c++) to[c] /= total;
+    for (; c < n; c += TEAM) to[c] /= total;
   }
 }

@@ -28,7 +28,7 @@ __kernel void difference(
   for (; x < end; x++) out[x] = (a[x] - b[x]) * factor;
 }
 
-/* out = a + row, broadcast over the rows of a matrix. An item is one row; out may alias a. */
+/* out = a + row, broadcast over the rows of a matrix. out may alias a. */
 __kernel void add_row(
   const __global float *a, ulong a_off, const __global float *row, ulong row_off,
   __global float *out, ulong out_off, int columns, ulong items, int per_thread)
@@ -37,12 +37,14 @@ __kernel void add_row(
   a += a_off;
   row += row_off;
   out += out_off;
-  for (ulong r = first; r < end; r++) {
-    const __global float *x = a + r * columns;
-    __global float *y = out + r * columns;
+  for (ulong start = first, run; start < end; start += run) {
+    const ulong column = start % columns;
+    const __global float *x = a + start, *added = row + column;
+    __global float *y = out + start;
     ulong c = 0;
-    EACH_16(c, (ulong)columns) STORE16(y + c, LOAD16(x + c) + LOAD16(row + c));
-    for (; c < (ulong)columns; c++) y[c] = x[c] + row[c];
+    run = min(end - start, columns - column);
+    EACH_16(c, run) STORE16(y + c, LOAD16(x + c) + LOAD16(added + c));
+    for (; c < run; c++) y[c] = x[c] + added[c];
   }
 }
 

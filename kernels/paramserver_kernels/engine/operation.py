@@ -38,6 +38,10 @@ class WorkGroup(NamedTuple):
 
 ITEM_PER_THREAD = WorkGroup(128, 128)
 """A GPU's default: one item for each work-item, in work-groups that fill whole warps and wavefronts."""
+TEAM_PER_ROW = WorkGroup(64, 1)
+"""For reductions over contiguous elements: a work-group shares one row or plane (see cl/team.cl)."""
+TEAM_PER_COLUMN = WorkGroup(256, 16)
+"""For reductions down columns: a work-group takes 16 adjacent columns, with 16 work-items for each."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +54,8 @@ class Operation:
 
     Attributes:
         name: The unique name of the kernel function.
-        source: Its file in `paramserver_kernels/cl`, compiled after common.cl on first use.
+        source: Its file in `paramserver_kernels/cl`, compiled after common.cl and team.cl on
+            first use.
         arrays: Number of array arguments (float32 or int32).
         scalars: Types of the scalar arguments.
         reference: The NumPy implementation, called with the arrays and then the scalars. It computes

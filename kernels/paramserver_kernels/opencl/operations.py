@@ -18,6 +18,9 @@ An operation gets fewer work-items if its grain size requires that.
 GRAIN_NS = 2000.0
 """The approximate nanoseconds that one work-item needs for its minimum number of items (its grain)."""
 
+WARM_UP_BYTES = 16
+"""The size of each array of a warm-up launch, in which a team computes one item (see cl/team.cl)."""
+
 
 class Operations:
     """Compiles, caches and launches the kernels of operations."""
@@ -54,7 +57,7 @@ class Operations:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
         device, group = self._device, self._group(operation, 1)
         macros = define({"GROUP_SIZE": group.size, "GROUP_ITEMS": group.items})
-        text = macros + source("common.cl", operation.source)
+        text = macros + source("common.cl", "team.cl", operation.source)
         with device.build_lock([text, operation.name]):
             program = self._programs.get((operation.source, group))
             if program is None:
@@ -62,7 +65,9 @@ class Operations:
             at = (None, np.uint64) * operation.arrays
             types = (*at, *operation.scalars, np.uint64, np.int32)
             kernel = Kernel(device, program, operation.name, types)
-            dummies = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
+            dummies = [
+                part for _ in range(operation.arrays) for part in (device.buffer(WARM_UP_BYTES), 0)
+            ]
             scalars = [1 for _ in operation.scalars]
             sizes = group.launch_sizes(1)
             device.warm_up(lambda: kernel(*sizes, *dummies, *scalars, 0, 1, work=0.0))

@@ -16,7 +16,7 @@ from paramserver_kernels.engine.checks import (
     check_same_size,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
@@ -111,4 +111,4 @@ ACTIVATE = Operation.of(activate_reference, "activations.cl", np.int32)
 ACTIVATE_GRADIENT = Operation.of(activate_gradient_reference, "activations.cl", np.int32)
 GELU = Operation.of(gelu_reference, "activations.cl")
 GELU_GRADIENT = Operation.of(gelu_gradient_reference, "activations.cl")
-SOFTMAX = Operation.of(softmax_reference, "softmax.cl", np.int32)
+SOFTMAX = Operation.of(softmax_reference, "softmax.cl", np.int32, group=TEAM_PER_ROW)

@@ -17,7 +17,7 @@ import numpy as np
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_arrays
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_COLUMN, TEAM_PER_ROW, Operation
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.reductions import column_sum
 
@@ -317,18 +317,22 @@ def batch_normalize_gradient_reference(
 
 _SOURCE = "normalize.cl"
 _PLANES = (np.uint64, np.uint64)  # channels, H * W
-COLUMN_MOMENTS = Operation.of(column_moments_reference, _SOURCE, np.int32, np.float32)
-COLUMN_PRODUCTS = Operation.of(column_products_reference, _SOURCE, np.int32)
-PLANE_SUMS = Operation.of(plane_sums_reference, _SOURCE, np.int32)
-CHANNEL_MEANS = Operation.of(channel_means_reference, _SOURCE, np.int32, np.float32)
-PLANE_SQUARES = Operation.of(plane_squares_reference, _SOURCE, *_PLANES)
+COLUMN_MOMENTS = Operation.of(
+    column_moments_reference, _SOURCE, np.int32, np.float32, group=TEAM_PER_COLUMN
+)
+COLUMN_PRODUCTS = Operation.of(column_products_reference, _SOURCE, np.int32, group=TEAM_PER_COLUMN)
+PLANE_SUMS = Operation.of(plane_sums_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)
+CHANNEL_MEANS = Operation.of(
+    channel_means_reference, _SOURCE, np.int32, np.float32, group=TEAM_PER_COLUMN
+)
+PLANE_SQUARES = Operation.of(plane_squares_reference, _SOURCE, *_PLANES, group=TEAM_PER_ROW)
 CHANNEL_DEVIATIONS = Operation.of(
-    channel_deviations_reference, _SOURCE, np.int32, np.float32, np.float32
+    channel_deviations_reference, _SOURCE, np.int32, np.float32, np.float32, group=TEAM_PER_COLUMN
 )
 RUNNING_STATS_UPDATE = Operation.of(running_stats_update_reference, _SOURCE, *(np.float32,) * 3)
 RUNNING_MOMENTS = Operation.of(running_moments_reference, _SOURCE, np.float32)
 BATCH_NORMALIZE = Operation.of(batch_normalize_reference, _SOURCE, *_PLANES)
-PLANE_PRODUCTS = Operation.of(plane_products_reference, _SOURCE, *_PLANES)
+PLANE_PRODUCTS = Operation.of(plane_products_reference, _SOURCE, *_PLANES, group=TEAM_PER_ROW)
 BATCH_NORMALIZE_GRADIENT = Operation.of(
     batch_normalize_gradient_reference, _SOURCE, *_PLANES, np.float32
 )

@@ -10,7 +10,7 @@ from paramserver_kernels.engine.checks import (
     check_shapes,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
@@ -95,4 +95,6 @@ def pseudo_likelihood_reference(
 
 
 BINARIZE = Operation.of(binarize_reference, "boltzmann.cl")
-PSEUDO_LIKELIHOOD = Operation.of(pseudo_likelihood_reference, "boltzmann.cl", np.uint32, np.uint32)
+PSEUDO_LIKELIHOOD = Operation.of(
+    pseudo_likelihood_reference, "boltzmann.cl", np.uint32, np.uint32, group=TEAM_PER_ROW
+)

@@ -14,7 +14,7 @@ import numpy as np
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
 
@@ -145,4 +145,6 @@ def grouped_convolve_backward_filter_reference(
 _SOURCE, _GEOMETRY = "grouped_convolution.cl", (np.int32,) * 16
 FORWARD = Operation.of(grouped_convolve_reference, _SOURCE, *_GEOMETRY)
 BACKWARD_DATA = Operation.of(grouped_convolve_backward_data_reference, _SOURCE, *_GEOMETRY)
-BACKWARD_FILTER = Operation.of(grouped_convolve_backward_filter_reference, _SOURCE, *_GEOMETRY)
+BACKWARD_FILTER = Operation.of(
+    grouped_convolve_backward_filter_reference, _SOURCE, *_GEOMETRY, group=TEAM_PER_ROW
+)

@@ -13,7 +13,7 @@ from paramserver_kernels.engine.checks import (
     check_matrix,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_COLUMN, TEAM_PER_ROW, Operation
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
@@ -139,6 +139,10 @@ def layer_norm_products_reference(
 
 
 _SOURCE = "normalize.cl"
-LAYER_NORM = Operation.of(layer_norm_reference, _SOURCE, np.int32, np.float32)
-LAYER_NORM_GRADIENT = Operation.of(layer_norm_gradient_reference, _SOURCE, np.int32)
-LAYER_NORM_PRODUCTS = Operation.of(layer_norm_products_reference, _SOURCE, np.int32)
+LAYER_NORM = Operation.of(layer_norm_reference, _SOURCE, np.int32, np.float32, group=TEAM_PER_ROW)
+LAYER_NORM_GRADIENT = Operation.of(
+    layer_norm_gradient_reference, _SOURCE, np.int32, group=TEAM_PER_ROW
+)
+LAYER_NORM_PRODUCTS = Operation.of(
+    layer_norm_products_reference, _SOURCE, np.int32, group=TEAM_PER_COLUMN
+)

@@ -34,7 +34,7 @@ from paramserver_kernels.engine.checks import (
     check_shapes,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 512
@@ -236,9 +236,8 @@ def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) 
             ignored = target == -1
             grad[ignored] = losses[ignored] = hits[ignored] = 0
 
-    return Loss(
-        Operation(name, "losses.cl", 4, (np.int32, np.float32, np.int32), reference), labeled
-    )
+    scalars = (np.int32, np.float32, np.int32)
+    return Loss(Operation(name, "losses.cl", 4, scalars, reference, TEAM_PER_ROW), labeled)
 
 
 softmax_cross_entropy = _loss(
@@ -271,6 +270,8 @@ Ties go to the first class. A prediction is correct if the argmax is the label.
 Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
 vector machines", as in scikit-learn and Keras.
 """
-WEIGHT_CLASSES = Operation.of(weight_classes_reference, "losses.cl", np.int32, np.int32)
-WEIGHT_SAMPLES = Operation.of(weight_samples_reference, "losses.cl", np.int32)
-SUM_ROWS = Operation.of(sum_rows_reference, "losses.cl", np.int32)
+WEIGHT_CLASSES = Operation.of(
+    weight_classes_reference, "losses.cl", np.int32, np.int32, group=TEAM_PER_ROW
+)
+WEIGHT_SAMPLES = Operation.of(weight_samples_reference, "losses.cl", np.int32, group=TEAM_PER_ROW)
+SUM_ROWS = Operation.of(sum_rows_reference, "losses.cl", np.int32, group=TEAM_PER_ROW)

@@ -9,7 +9,7 @@ import numpy as np
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_arrays
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_COLUMN, Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -68,5 +68,9 @@ def max_norm_gradient_reference(
     out[...] = (grad_output - weights * projection.astype(weights.dtype)) * factor
 
 
-MAX_NORM = Operation.of(max_norm_reference, "max_norm.cl", np.int32, np.float32)
-MAX_NORM_GRADIENT = Operation.of(max_norm_gradient_reference, "max_norm.cl", np.int32, np.float32)
+MAX_NORM = Operation.of(
+    max_norm_reference, "max_norm.cl", np.int32, np.float32, group=TEAM_PER_COLUMN
+)
+MAX_NORM_GRADIENT = Operation.of(
+    max_norm_gradient_reference, "max_norm.cl", np.int32, np.float32, group=TEAM_PER_COLUMN
+)

@@ -14,7 +14,7 @@ from paramserver_kernels.engine.checks import (
     check_same_size,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -241,7 +241,11 @@ COMBINE_GRADIENT = Operation(
 )
 COPY_COLUMNS = Operation.of(copy_columns_reference, _SOURCE, *_COLUMNS)
 TRANSPOSE = Operation.of(transpose_reference, _SOURCE, np.uint64, np.uint64)
-L2_NORMALIZE = Operation.of(l2_normalize_reference, _SOURCE, np.int32)
-L2_NORMALIZE_GRADIENT = Operation.of(l2_normalize_gradient_reference, _SOURCE, np.int32)
-ROW_DISTANCES = Operation.of(row_distances_reference, _SOURCE, np.int32)
-ROW_DISTANCES_GRADIENT = Operation.of(row_distances_gradient_reference, _SOURCE, np.int32)
+L2_NORMALIZE = Operation.of(l2_normalize_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)
+L2_NORMALIZE_GRADIENT = Operation.of(
+    l2_normalize_gradient_reference, _SOURCE, np.int32, group=TEAM_PER_ROW
+)
+ROW_DISTANCES = Operation.of(row_distances_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)
+ROW_DISTANCES_GRADIENT = Operation.of(
+    row_distances_gradient_reference, _SOURCE, np.int32, group=TEAM_PER_ROW
+)

@@ -17,7 +17,7 @@ from paramserver_kernels.engine.checks import (
     check_same_size,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
@@ -147,5 +147,5 @@ def any_differs_reference(x: np.ndarray, out: np.ndarray, columns: int, value: f
 _SOURCE, _FUNCTION = "nonlinearities.cl", (np.int32, np.float32, np.float32)
 NONLINEARITY = Operation.of(nonlinearity_reference, _SOURCE, *_FUNCTION)
 NONLINEARITY_GRADIENT = Operation.of(nonlinearity_gradient_reference, _SOURCE, *_FUNCTION)
-SOFTMAX_GRADIENT = Operation.of(softmax_gradient_reference, _SOURCE, np.int32)
-ANY_DIFFERS = Operation.of(any_differs_reference, _SOURCE, np.int32, np.float32)
+SOFTMAX_GRADIENT = Operation.of(softmax_gradient_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)
+ANY_DIFFERS = Operation.of(any_differs_reference, _SOURCE, np.int32, np.float32, group=TEAM_PER_ROW)

@@ -13,7 +13,7 @@ from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_acti
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.errors import KernelError
 
@@ -143,7 +143,11 @@ def mean_pool_gradient_reference(
 
 
 _GEOMETRY = (np.int32,) * 10
-MAX_POOL = Operation.of(max_pool_reference, "pooling.cl", *_GEOMETRY)
-MAX_POOL_GRADIENT = Operation.of(max_pool_gradient_reference, "pooling.cl", *_GEOMETRY, np.int32)
-MEAN_POOL = Operation.of(mean_pool_reference, "pooling.cl", *_GEOMETRY)
-MEAN_POOL_GRADIENT = Operation.of(mean_pool_gradient_reference, "pooling.cl", *_GEOMETRY, np.int32)
+MAX_POOL = Operation.of(max_pool_reference, "pooling.cl", *_GEOMETRY, group=TEAM_PER_ROW)
+MAX_POOL_GRADIENT = Operation.of(
+    max_pool_gradient_reference, "pooling.cl", *_GEOMETRY, np.int32, group=TEAM_PER_ROW
+)
+MEAN_POOL = Operation.of(mean_pool_reference, "pooling.cl", *_GEOMETRY, group=TEAM_PER_ROW)
+MEAN_POOL_GRADIENT = Operation.of(
+    mean_pool_gradient_reference, "pooling.cl", *_GEOMETRY, np.int32, group=TEAM_PER_ROW
+)

@@ -1,6 +1,6 @@
 """Column sums and sums of squares.
 
-The summation order depends only on the shapes and is the same on every device.
+The summation order depends only on the shapes. For `square_sum`, it is the same on every device.
 `paramserver_kernels.engine.interface` explains why the order matters.
 
 For example, `square_sum` over 100,000 elements always takes three passes. The first reduces each chunk
@@ -18,7 +18,7 @@ from paramserver_kernels.engine.checks import (
     check_same_size,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_COLUMN, Operation, WorkGroup
 from paramserver_kernels.errors import KernelError
 
 CHUNK = 256
@@ -29,7 +29,7 @@ It must equal CHUNK in reductions.cl.
 
 
 def column_sum(engine: Engine, a: Array, out: Array) -> None:
-    """Sum the rows of a[M,N] sequentially into out[N]."""
+    """Sum the rows of a[M,N] into out[N]: sequentially, or on a GPU in 16 interleaved parts."""
     rows, columns = check_matrix("column_sum", a)
     check_arrays("column_sum", (out, (columns,)))
     engine.run(COLUMN_SUM, (a, out), (rows,), items=columns, grain=max(16, 4096 // rows))
@@ -104,5 +104,7 @@ def sum_chunks_reference(
         out[...] = _sum_lanes(padded)
 
 
-COLUMN_SUM = Operation.of(column_sum_reference, "reductions.cl", np.int32)
-SUM_CHUNKS = Operation.of(sum_chunks_reference, "reductions.cl", np.uint64, np.float32, np.int32)
+COLUMN_SUM = Operation.of(column_sum_reference, "reductions.cl", np.int32, group=TEAM_PER_COLUMN)
+SUM_CHUNKS = Operation.of(
+    sum_chunks_reference, "reductions.cl", np.uint64, np.float32, np.int32, group=WorkGroup(16, 1)
+)

@@ -29,11 +29,10 @@ def difference(engine: Engine, a: Array, b: Array, out: Array, *, factor: float 
 
 def add_row(engine: Engine, a: Array, row: Array, out: Array) -> None:
     """Add `row[N]` to every row of a[M,N], and write the result to `out`, which may alias `a`."""
-    check_same_size("add_row", a, out)
-    rows, columns = a.shape
+    size = check_same_size("add_row", a, out)
+    _, columns = a.shape
     check_shapes("add_row", (row, (columns,)))
-    grain = max(1, GRAIN // columns)
-    engine.run(ADD_ROW, (a, row, out), (columns,), items=rows, grain=grain)
+    engine.run(ADD_ROW, (a, row, out), (columns,), items=size, grain=GRAIN)
 
 
 def affine(
