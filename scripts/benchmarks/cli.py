@@ -19,8 +19,9 @@ from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
 
+KERNEL_SUITES = ("gemm", "conv", "embedding", "step", "launches", "optimizers", "codecs")
 MODULES = (
-    *(f"kernels.{name}" for name in ("gemm", "conv", "step", "launches", "optimizers", "codecs")),
+    *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "train", "scaling", "checkpoint", "durability", "memory", "sparse"),
     *("billion", "start", "tables", "data", "managers", "serving", "torch", "lan", "slowlink"),
 )

@@ -12,7 +12,14 @@ from paramserver_kernels.ops.embedding import (
 from tests.device.arrays import get, normal, put
 from tests.device.gradients import assert_gradient
 
-CASES = [((1, 1), (1, 1)), ((5, 16), (3, 4)), ((50, 33), (7, 20)), ((1000, 64), (32, 25))]
+CASES = [
+    ((1, 1), (1, 1)),
+    ((5, 16), (3, 4)),
+    ((50, 33), (7, 20)),
+    pytest.param((1000, 64), (32, 25), marks=pytest.mark.heavy),
+    ((3, 300), (4, 32)),
+    ((131, 130), (3, 43)),
+]
 
 
 def random_ids(table: tuple[int, int], shape: tuple[int, int]) -> np.ndarray:
@@ -51,7 +58,7 @@ def test_gradient_matches_finite_differences() -> None:
         embedding_reference(table, ids, out, 4, 3)
         return float((out * grad_output).sum())
 
-    embedding_gradient_reference(grad_output, ids, actual, 6, 3)
+    embedding_gradient_reference(grad_output, ids, actual, 6, 4, 3)
     assert_gradient(objective, table, actual)
 
 

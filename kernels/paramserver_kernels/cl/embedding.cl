@@ -1,5 +1,10 @@
 /* Embedding lookup and its gradient. IDs are integers stored as floats. */
 
+static inline bool is_row(float id, int rows)
+{
+  return id >= 0 && id < rows && id == floor(id);
+}
+
 /* An item is one row [n] of out. An invalid ID gives NaN. */
 __kernel void embedding(
   const __global float *table, ulong table_off, const __global float *ids, ulong ids_off,
@@ -8,7 +13,7 @@ __kernel void embedding(
   EACH_ITEM(item)
   {
     const float id = ids[ids_off + item];
-    const bool valid = id >= 0 && id < rows && id == floor(id);
+    const bool valid = is_row(id, rows);
     const __global float *from = table + table_off + (ulong)(valid ? id : 0) * n;
     __global float *to = out + out_off + item * n;
     int x = 0;
@@ -17,39 +22,56 @@ __kernel void embedding(
   }
 }
 
-/* An item is one element of the table [items / n, n]: the sum, in input order, of grad_output over
- * the occurrences of its row's ID. On a CPU a work-item owns whole rows and scans the IDs only
- * once. */
-__kernel void embedding_gradient(
+/* Each row of out[rows, n] is the sum, in input order, of grad_output over the occurrences of its ID.
+ * Every element has one owner, which clears it and then adds to it, so no float atomics are needed.
+ * ops/embedding.py describes the items. */
+GROUP_KERNEL void embedding_gradient(
   const __global float *grad_output, ulong grad_output_off, const __global float *ids,
-  ulong ids_off, __global float *out, ulong out_off, int count, int n, ulong items, int per_thread)
+  ulong ids_off, __global float *out, ulong out_off, int count, int rows, int n, ulong items,
+  int per_thread)
 {
   grad_output += grad_output_off;
   ids += ids_off;
   out += out_off;
-#if LANES == 16
-  const ulong span = ((ulong)per_thread + n - 1) / n * n, first = get_global_id(0) * span;
-  const ulong end = min(first + span, items);
-  if (first >= end) return;
-  ulong at = first;
+#if GPU
+  /* A work-group owns GROUP_SIZE columns of every GROUP_SIZE-th row. Interleaving the rows spreads
+   * the frequent IDs, which tend to be neighbors. Each work-item tests one ID at a time, and sets its
+   * bit in `owned` if the group owns that row. The bits are then visited in input order. */
+  __local uint owned[GROUP_SIZE / 32];
+  if (get_group_id(0) >= items) return;
+  const int lane = get_local_id(0), parts = min(rows, GROUP_SIZE), part = get_group_id(0) % parts;
+  const int column = get_group_id(0) / parts * GROUP_SIZE + lane;
+  for (int row = part; column < n && row < rows; row += parts) out[(ulong)row * n + column] = 0;
+  for (int start = 0; start < count; start += GROUP_SIZE) {
+    if (lane < GROUP_SIZE / 32) owned[lane] = 0;
+    barrier(CLK_LOCAL_MEM_FENCE);
+    const float id = lane < count - start ? ids[start + lane] : -1;
+    if (is_row(id, rows) && (int)id % GROUP_SIZE == part)
+      atomic_or(&owned[lane / 32], 0x80000000u >> lane % 32);
+    barrier(CLK_LOCAL_MEM_FENCE);
+    for (int word = 0; column < n && word < GROUP_SIZE / 32; word++)
+      for (uint bits = owned[word]; bits; bits ^= 0x80000000u >> clz(bits)) {
+        const int i = start + 32 * word + clz(bits);
+        out[(ulong)ids[i] * n + column] += grad_output[(ulong)i * n + column];
+      }
+    barrier(CLK_LOCAL_MEM_FENCE);
+  }
+#else
+  /* A work-item owns consecutive rows, in proportion to its share of the items. */
+  const ulong first = get_global_id(0) * (ulong)per_thread;
+  if (first >= items) return;
+  const int low = first * rows / items, high = min(first + per_thread, items) * rows / items;
+  const ulong end = (ulong)high * n;
+  ulong at = (ulong)low * n;
   EACH_16(at, end) STORE16(out + at, (float16)0);
   for (; at < end; at++) out[at] = 0;
-  const float low = first / n, high = end / n;
   for (int i = 0; i < count; i++) {
-    if (!(ids[i] >= low && ids[i] < high && ids[i] == floor(ids[i]))) continue;
+    if (ids[i] < low || !is_row(ids[i], high)) continue;
     const __global float *from = grad_output + (ulong)i * n;
     __global float *to = out + (ulong)ids[i] * n;
     int x = 0;
     EACH_16(x, n) STORE16(to + x, LOAD16(to + x) + LOAD16(from + x));
     for (; x < n; x++) to[x] += from[x];
   }
-#else
-  const ulong item = get_global_id(0);
-  if (item >= items) return;
-  const float row = item / n;
-  float sum = 0;
-  for (int i = 0; i < count; i++)
-    if (ids[i] == row) sum += grad_output[(ulong)i * n + item % n];
-  out[item] = sum;
 #endif
 }

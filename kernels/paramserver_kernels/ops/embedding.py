@@ -8,11 +8,20 @@ import numpy as np
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import Operation, WorkGroup
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
+NS_PER_ELEMENT = 0.5
+"""Approximate nanoseconds for one core to clear an element of the gradient, or to add to one."""
+GRADIENT_GROUP = WorkGroup(128, 1)
+"""The work-group that computes one item of the gradient on a GPU.
+
+An item is 128 columns of every 128th row, and its work-group reads each ID once. The number of items
+does not grow with the vocabulary beyond 128 rows, so all groups together read about as many IDs as
+`grad_output` has elements.
+"""
 MAX_ROWS = 1 << 24
 """Maximum vocabulary size: float32 cannot represent every larger integer."""
 
@@ -34,16 +43,25 @@ def embedding(engine: Engine, table: Array, ids: Array, out: Array) -> None:
 def embedding_gradient(engine: Engine, grad_output: Array, ids: Array, grad_table: Array) -> None:
     """Compute the dense gradient of `embedding` with respect to the table.
 
+    On every device, the cost is that of clearing `grad_table` and of one pass over `grad_output`.
+
     Args:
         engine: The engine to run on.
         grad_output: [*ids.shape, D].
         ids: As in the forward pass.
         grad_table: [V,D]; fully overwritten. Gradients of repeated IDs are summed in input order.
     """
-    _, columns = _check("embedding_gradient", grad_table, ids, grad_output)
-    scalars = (ids.size, columns)
-    arrays = (grad_output, ids, grad_table)
-    engine.run(EMBEDDING_GRADIENT, arrays, scalars, items=grad_table.size, grain=GRAIN)
+    rows, columns = _check("embedding_gradient", grad_table, ids, grad_output)
+    items = min(rows, GRADIENT_GROUP.size) * -(-columns // GRADIENT_GROUP.size)
+    elements = grad_table.size + grad_output.size
+    engine.run(
+        EMBEDDING_GRADIENT,
+        (grad_output, ids, grad_table),
+        (ids.size, rows, columns),
+        items=items,
+        grain=-(-GRAIN * items // elements),
+        work=NS_PER_ELEMENT * elements,
+    )
 
 
 def _check(op_name: str, table: Array, ids: Array, embedded: Array) -> tuple[int, int]:
@@ -67,15 +85,21 @@ def embedding_reference(
 
 
 def embedding_gradient_reference(
-    grad_output: np.ndarray, ids: np.ndarray, grad_table: np.ndarray, count: int, columns: int
+    grad_output: np.ndarray,
+    ids: np.ndarray,
+    grad_table: np.ndarray,
+    count: int,
+    rows: int,
+    columns: int,
 ) -> None:
     """Scatter-add the rows of grad_output by ID, in input order."""
     flat = ids.reshape(-1)
-    valid = (flat >= 0) & (flat < len(grad_table)) & (flat == np.floor(flat))
+    valid = (flat >= 0) & (flat < rows) & (flat == np.floor(flat))
     grad_table[...] = 0
     np.add.at(grad_table, flat[valid].astype(np.int64), grad_output.reshape(-1, columns)[valid])
 
 
-_SCALARS = (np.int32, np.int32)
-EMBEDDING = Operation.of(embedding_reference, "embedding.cl", *_SCALARS)
-EMBEDDING_GRADIENT = Operation.of(embedding_gradient_reference, "embedding.cl", *_SCALARS)
+EMBEDDING = Operation.of(embedding_reference, "embedding.cl", np.int32, np.int32)
+EMBEDDING_GRADIENT = Operation.of(
+    embedding_gradient_reference, "embedding.cl", np.int32, np.int32, np.int32, group=GRADIENT_GROUP
+)
