@@ -56,12 +56,14 @@ class ModelInputs(NamedTuple):
         chunks: The features and any labels, in the order of the source and in bounded memory.
         files: The file of each row, if they are images or videos.
         weights: The sample weights of all rows, if they are an array beside the data.
+        keeps_rows: False if a query has added, removed or possibly reordered rows.
     """
 
     rows: int
     chunks: Iterator[tuple[Encoded, Labels | None]]
     files: Sequence[str] = ()
     weights: Floats | None = None
+    keeps_rows: bool = True
 
 
 @dataclass

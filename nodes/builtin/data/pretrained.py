@@ -14,7 +14,7 @@ from typing import Any
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder
 from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
-from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.schema import WEIGHTS_COLUMN, Schema
 
 DEFAULT_LABEL = "label"
 """The name of the label column that holds the ``y`` of ``(x, y)``, if ``y`` has no name."""
@@ -155,6 +155,7 @@ def _by_name(columns: Any, names: tuple[str, ...]) -> Any:
     """Replace the indices in a key that selects one or several columns by their ``names``."""
     if isinstance(columns, list):
         return [_by_name(column, names) for column in columns]
+    names = tuple(name for name in names if name != WEIGHTS_COLUMN)
     if not isinstance(columns, int) or not -len(names) <= columns < len(names):
         return columns
     return str(columns) if str(columns) in names else names[columns]

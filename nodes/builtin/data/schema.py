@@ -10,6 +10,9 @@ from nodes.builtin.data.images.format import ImageFormat
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
 
+WEIGHTS_COLUMN = "<sample_weight>"
+"""The column that stores an array of sample weights beside a data frame. Indices do not count it."""
+
 
 @dataclass(frozen=True)
 class TabularSchema:

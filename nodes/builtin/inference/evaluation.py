@@ -88,6 +88,11 @@ def evaluate_model(
             inputs = InputBatches(len(dataset.test), _batches(dataset, dataset.test))
             description = f"the test split of {dataset.name}"
         given = inputs.weights
+        if not inputs.keeps_rows and (given is not None or sample_weight is not None):
+            raise DataError(
+                "sample_weight: an array does not line up with the result of a query that reorders, "
+                "adds or removes rows: evaluate that result instead, with a weight for each of its rows"
+            )
         if sample_weight is not None:
             given = check_weights(
                 "sample_weight", to_array(sample_weight, "sample_weight"), inputs.rows

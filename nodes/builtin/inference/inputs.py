@@ -44,12 +44,14 @@ class InputBatches:
         batches: The rows, in batches.
         files: The file of each row, if they are images or videos.
         weights: The sample weights of all rows, if they are an array beside the data.
+        keeps_rows: False if a query has added, removed or possibly reordered rows.
     """
 
     rows: int
     batches: Iterator[InputBatch]
     files: Sequence[str] = ()
     weights: Floats | None = None
+    keeps_rows: bool = True
 
 
 @contextlib.contextmanager
@@ -57,7 +59,7 @@ def open_inputs(data: Any, schema: Schema, options: InputOptions) -> Iterator[In
     """Open data as a trained model's preprocessed inputs, in batches that each fit one forward pass."""
     with read_for_model(data, schema, options) as inputs:
         batches = (batch for x, y in inputs.chunks for batch in _split(x, y))
-        yield InputBatches(inputs.rows, batches, inputs.files, inputs.weights)
+        yield InputBatches(inputs.rows, batches, inputs.files, inputs.weights, inputs.keeps_rows)
 
 
 def _split(x: Encoded, y: Labels | None) -> Iterator[InputBatch]:

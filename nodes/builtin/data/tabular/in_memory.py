@@ -25,7 +25,7 @@ from nodes.builtin.data.readers.in_memory import (
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.ray_data import stream_dataset
 from nodes.builtin.data.readers.tabular.streams import unify_stream
-from nodes.builtin.data.schema import TabularSchema
+from nodes.builtin.data.schema import WEIGHTS_COLUMN, TabularSchema
 from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
 from paramserver.base import Floats, pluralize
@@ -205,13 +205,10 @@ def write_frames(
     else:
         frame, label = with_labels(*data[:2])
         if weights is not None:
-            column = "sample_weight"
-            while column in frame.column_names:
-                column += "_"
-            frame, keys["data.sample_weight"] = (
-                frame.append_column(column, pa.array(weights)),
-                column,
-            )
+            if WEIGHTS_COLUMN in frame.column_names:  # as in the file of an earlier run
+                frame = frame.drop_columns(WEIGHTS_COLUMN)
+            frame = frame.append_column(WEIGHTS_COLUMN, pa.array(weights))
+            keys["data.sample_weight"] = WEIGHTS_COLUMN
         files = [[frame], [with_labels(data[2], data[3], label)[0]]] if len(data) > 2 else [[frame]]
         keys["data.label"] = list(label) if len(label) > 1 else label[0]
     for key, frames, path in zip(("data.path", "data.test_path"), files, paths, strict=False):

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.source import TabularData
-from nodes.builtin.data.schema import TabularSchema
+from nodes.builtin.data.schema import WEIGHTS_COLUMN, TabularSchema
 from nodes.errors import DataError
 from paramserver.base import echo, join_first, pluralize
 
@@ -29,12 +29,13 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
     if data.named and str(column) in data.names:
         return str(column)
     if isinstance(column, int):
-        if not -len(data.names) <= column < len(data.names):
+        names = [name for name in data.names if name != WEIGHTS_COLUMN]
+        if not -len(names) <= column < len(names):
             raise DataError(
                 f"{data.name}: column index {column} in {key} is out of range: the file has "
-                f"{pluralize(len(data.names), 'column')}"
+                f"{pluralize(len(names), 'column')}"
             )
-        return data.names[column]
+        return names[column]
     if not data.named:
         raise DataError(
             f"{data.name}: {key} refers to column {column!r}, but the file has no header: use a "

@@ -58,6 +58,7 @@ class Query:
         date_zones: The time zones of those that the query names: those of training, if they are known.
         unusual: Lines that count the dates in other time zones than those of training. For
             prediction, they also say if the result's rows do not line up with those of ``main``.
+        keeps_rows: False if the query has run, and has added, removed or possibly reordered rows.
 
     Raises:
         DataError: The query is invalid or not reproducible, or names a missing file.
@@ -76,7 +77,7 @@ class Query:
         self._sql, self.main, self._options = sql, main, options
         self._scratch, self.date_formats = options.scratch, dict(options.date_formats)
         self.date_zones, self.unusual = dict(options.date_zones), list[str]()
-        self._nodes = _parse(sql)
+        self._nodes, self.keeps_rows = _parse(sql), True
         self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
 
@@ -153,6 +154,8 @@ class Query:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:
                 raise DataError(f"data.sql: {database.summarize(error)}") from None
+        restored = ordered not in (None, self._sql)
+        self.keeps_rows = rows == given and (restored or not any(map(_may_reorder, self._nodes)))
         if self._options.keep_empty_rows and (rows != given or ordered is None):  # in prediction
             problem = "an order that only ORDER BY would fix"
             problem = problem if rows == given else f"{pluralize(rows, 'row')} instead of {given:,}"

@@ -106,6 +106,11 @@ class TabularData:
         """What the user should know about a query that has run; see `Query.unusual`."""
         return getattr(self._origin, "unusual", ())
 
+    @property
+    def keeps_rows(self) -> bool:
+        """False if a query has added, removed or possibly reordered rows."""
+        return getattr(self._origin, "keeps_rows", True)
+
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
         part = next(part for part in self._readable if name in part.names)

@@ -12,6 +12,7 @@ from nodes.builtin.data import DataConfig, Schema, load_dataset
 from nodes.builtin.data.preparation import writer
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.sources import save_in_memory
+from nodes.builtin.driver.arguments import RecipeArguments
 from nodes.builtin.inference.metric_state import (
     compute_state,
     deserialize_state,
@@ -144,3 +145,42 @@ def test_weights_that_cannot_apply_are_refused(tmp_path: Path) -> None:
         save_in_memory(pa.table(columns), tmp_path, columns["w"])
     with pytest.raises(UserError, match="30 numbers"):
         save_in_memory((columns["x"], columns["w"]), tmp_path, [1, 2])
+
+
+@pytest.mark.parametrize(
+    ("query", "lines_up"),
+    [
+        ("FROM data", True),
+        ("SELECT *, rank() OVER (ORDER BY x) FROM data", True),
+        ("FROM (SELECT *, rank() OVER (ORDER BY x) FROM data)", False),
+        ("FROM data ORDER BY x", False),
+        ("FROM data WHERE x > 0", False),
+    ],
+)
+def test_an_array_of_weights_lines_up_with_a_query_or_is_refused(
+    tmp_path: Path, rng: np.random.Generator, query: str, lines_up: bool
+) -> None:
+    w, x, y = rng.uniform(0.1, 5, 50), rng.normal(size=50), rng.normal(size=50)
+    model, _ = fit(path := write_rows(tmp_path / "rows.csv", {"x": x, "y": y}), 1)
+    np.savez(arrays := tmp_path / "rows.npz", x=x[:, None], y=y, sample_weight=w)
+    expected = np.average(np.abs(model.predict(path)[:, 0] - y), weights=w)
+    for data, weights in [(path, w), (arrays, None)]:
+        keys: dict[str, Any] = {"sample_weight": weights, "sql": query, "device": "numpy"}
+        if lines_up:
+            assert paramserver.evaluate(model, data, **keys)["mae"] == pytest.approx(expected, 1e-5)
+        else:
+            with pytest.raises(DataError, match=r"sample_weight: .* query"):
+                paramserver.evaluate(model, data, **keys)
+
+
+def test_an_array_of_weights_shifts_no_column_index(
+    tmp_path: Path, rng: np.random.Generator
+) -> None:
+    a, b, c, y, w = rng.uniform(size=(5, 50))
+    flags = {"data.sample_weight": w, "data.drop": [-3]}
+    given = RecipeArguments("train", None, (pa.table({"a": a, "b": b, "c": c}), y), None, flags)
+    with given.open(tmp_path, lambda path: None) as (recipe, _):
+        data = load_dataset(recipe.data)
+    assert data.train.weighted
+    assert data.schema.tabular.columns == ("a", "c")
+    assert Pretrained.of(data.schema, {"drop": [-3]}, None).keys["drop"] == ["b"]
