@@ -101,6 +101,7 @@ class Schema:
         image: How files become features, if the data was a directory of images or videos.
         ids: Set if each example also has ids. `shape` does not count them, and may be (0,).
         inherited: True if the data was prepared for fine-tuning; see `Pretrained`.
+        array_targets: The names of a regression's targets, if the data was arrays that named them.
     """
 
     task: Task
@@ -115,6 +116,7 @@ class Schema:
     image: ImageFormat | None = None
     ids: IdSchema | None = None
     inherited: bool = field(default=False, compare=False)
+    array_targets: tuple[str, ...] = ()
 
     @property
     def features(self) -> int:
@@ -139,7 +141,9 @@ class Schema:
     def target_names(self) -> tuple[str, ...]:
         """The names of a regression's targets if they came from several named columns, else empty."""
         known = self.tabular if self.task == "regression" else None
-        return known.labels if known and known.named and len(known.labels) > 1 else ()
+        return (
+            known.labels if known and known.named and len(known.labels) > 1 else self.array_targets
+        )
 
     @property
     def output_names(self) -> tuple[str, ...]:

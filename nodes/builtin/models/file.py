@@ -43,6 +43,7 @@ Metadata (all values are strings):
         image        how the files of a directory are decoded, resized and normalized, or null
         ids          null, or if examples have ids, their fixed number (fields) or null
         inherited    true if the model was fine-tuned with the preprocessing of another
+        array_targets  the names of the targets of a model that was trained on arrays, if any
     recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
     data        the fingerprint of the prepared dataset, with its splits. Optional.

@@ -29,6 +29,9 @@ SPLIT_NAMES = {"train": TRAIN, "test": TEST}
 """The split id for each name used in array and directory names."""
 SPLIT_NAMES |= dict.fromkeys(("val", "valid", "validation"), VALIDATION)
 
+Y_NAMES = "y_names"
+"""The optional array with a name for each column of the labels, in all splits of its file."""
+
 _ARRAY_NAME = re.compile(
     rf"(?:({'|'.join(SPLIT_NAMES)})_?)?(\w+?)(?:_?({'|'.join(SPLIT_NAMES)}))?", re.IGNORECASE
 )
@@ -54,6 +57,8 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     See `find_arrays` for the accepted array names. Features are numeric [rows, …]; channels-last
     images are converted to channels-first. Class labels are integers or strings [rows], and
     regression targets are [rows] or [rows, targets]. Multi-label data has a 0/1 matrix [rows, classes].
+    If `Y_NAMES` names the columns of such a matrix, they are matched by name with those of the other
+    files and of ``base``.
 
     Raises:
         DataError: An array is missing or invalid.
@@ -66,7 +71,8 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
             places[subset] = path, [subset, TRAIN]
         elif subset in present:
             places[subset] = config.path, [subset]
-    arrays = {subset: read_xy(*place) for subset, place in places.items()}
+    columns = _output_names(config, base)
+    arrays = {subset: read_xy(*place, columns) for subset, place in places.items()}
     for subset, (x, y) in arrays.items():
         if config.example_shape is None:
             arrays[subset] = x._replace(values=channels_first(x.values)), y
@@ -98,7 +104,7 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     pixels = config.rescale_pixels
     if pixels is None and (pixels := looks_like_pixels(x.values)):
         echo(f"{x.location} looks like images: dividing by 255 unless data.rescale_pixels = false")
-    names = encoder.names if encoder is not None else ()
+    names = encoder.names if encoder is not None else columns if config.task == "multilabel" else ()
     return assemble(
         config.path.stem,
         config,
@@ -111,7 +117,45 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         base=base,
         class_names=() if names == tuple(map(str, range(len(names)))) else names,
         text_labels=y.values.dtype.kind in "US",
+        array_targets=columns if config.task == "regression" else (),
     )
+
+
+def _output_names(config: DataConfig, base: Pretrained | None) -> tuple[str, ...]:
+    """Return the names of the label columns: those of ``base`` if it has as many, or the file's."""
+    assert config.path is not None
+    shape = array_shape(config.path, _array_names(config.path, [TRAIN], "xy")[1])
+    if base and (base.schema.task, (len(base.schema.output_names),)) == (config.task, shape[1:]):
+        return base.schema.output_names
+    return _read_names(config.path)
+
+
+def _read_names(path: Path) -> tuple[str, ...]:
+    """Return the names in the array `Y_NAMES`, or nothing if the file lacks it."""
+    if Y_NAMES not in array_names(path):
+        return ()
+    return tuple(read_npz(path, [Y_NAMES])[Y_NAMES].astype(str).ravel().tolist())
+
+
+def order_columns(y: NamedArray, own: Sequence[str], names: Sequence[str]) -> NamedArray:
+    """Put the columns of ``y``, which are named ``own``, in the order of ``names``.
+
+    If either side has no names, the columns are matched by position.
+
+    Raises:
+        DataError: The names differ in more than their order, or do not fit ``y``.
+    """
+    if own and (y.values.shape[1:] != (len(own),) or len(set(own)) < len(own)):
+        raise DataError(f"{y.location}: needs one distinct name for each of its columns")
+    if not own or not names:
+        return y
+    if set(own) != set(names):
+        found, expected = (join_first([*map(repr, one)]) for one in (own, names))
+        raise DataError(
+            f"{y.location} has the columns {found}, not {expected}: rename them, or pass them "
+            "without names to match them by position"
+        )
+    return y._replace(values=y.values[:, [own.index(name) for name in names]])
 
 
 def find_arrays(path: Path) -> dict[str, str]:
@@ -147,14 +191,18 @@ def find_arrays(path: Path) -> dict[str, str]:
     return by_role
 
 
-def read_xy(path: Path, splits: Sequence[str]) -> tuple[NamedArray, NamedArray]:
+def read_xy(
+    path: Path, splits: Sequence[str], names: Sequence[str]
+) -> tuple[NamedArray, NamedArray]:
     """Read the features and labels of the first of ``splits`` that the file contains.
+
+    Named label columns are put in the order of ``names``; see `order_columns`.
 
     Raises:
         DataError: The features or the labels are missing. The message lists the file's arrays.
     """
     x, y = _read(path, splits, "xy")
-    return x, y
+    return x, order_columns(y, _read_names(path), names)
 
 
 def read_weights(path: Path, splits: Sequence[str]) -> NamedArray | None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import tempfile
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, cast
 
 import numpy as np
 import numpy.typing as npt
 from numpy.lib import format as npy
 
+from nodes.builtin.data.arrays.npz import Y_NAMES, NamedArray, order_columns
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.readers.in_memory import (
@@ -65,14 +66,19 @@ def write_arrays(
             keys["data.test"] = 0.0  # the default would hold out a test split
     else:
         arrays = validate_arrays(data) | ({} if weights is None else {"sample_weight": weights})
+        if names := _column_names(cast(Sequence[object], data)[1]):
+            arrays[Y_NAMES] = np.array(names)
     require_absent(path)
     with writing(path), path.open("xb") as file:
         np.savez(file, **arrays)  # type: ignore[arg-type]
     return keys
 
 
-def validate_arrays(data: object) -> dict[str, npt.NDArray[Any]]:
-    """Return ``(x, y)`` or ``(x, y, x_test, y_test)`` as arrays by name, or raise `DataError`."""
+def validate_arrays(data: object, names: Sequence[str] = ()) -> dict[str, npt.NDArray[Any]]:
+    """Return ``(x, y)`` or ``(x, y, x_test, y_test)`` as arrays by name, or raise `DataError`.
+
+    The columns of labels that are a data frame are put in the order of ``names``, or else of ``y``.
+    """
     if not isinstance(data, list | tuple) or len(data) not in (2, 4):
         raise DataError(
             "data: expected (x, y), (x, y, x_test, y_test) or a Dataset, "
@@ -80,7 +86,20 @@ def validate_arrays(data: object) -> dict[str, npt.NDArray[Any]]:
             + (f" of {len(data)}" if isinstance(data, list | tuple) else "")
             + (": pass a file as data__path=" if isinstance(data, str | Path) else "")
         )
-    return {name: to_array(given, name) for name, given in zip(ARRAY_NAMES, data, strict=False)}
+    arrays = {name: to_array(given, name) for name, given in zip(ARRAY_NAMES, data, strict=False)}
+    for name, y in zip(ARRAY_NAMES[1::2], data[1::2], strict=False):
+        labels = NamedArray(f"data: {name}", arrays[name])
+        arrays[name] = order_columns(
+            labels, _column_names(y), names or _column_names(data[1])
+        ).values
+    return arrays
+
+
+def _column_names(y: object) -> tuple[str, ...]:
+    """Return the names of a data frame with several columns, unless they are only numbers."""
+    columns: Iterable[object] = getattr(y, "column_names", getattr(y, "columns", ()))
+    names = tuple(str(name).strip() for name in columns)
+    return names if len(names) > 1 and not all(map(str.isdecimal, names)) else ()
 
 
 def _dataset_arrays(data: Dataset) -> dict[str, npt.NDArray[Any]]:

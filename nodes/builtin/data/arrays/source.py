@@ -65,7 +65,7 @@ class ArraySource(Source):
         if not options.labeled and not isinstance(self.data, Path):
             x = _to_array(self.data, schema)
         else:
-            features, labels = read_arrays(self.data, labeled=options.labeled)
+            features, labels = read_arrays(self.data, schema, labeled=options.labeled)
             x = _check_features(*features, schema)
             if labels is not None:
                 y = npz.attach_labels(x, labels, schema.label_encoder, schema.task).y
@@ -78,14 +78,20 @@ class ArraySource(Source):
         yield ModelInputs(len(x), scaled_chunks(x, y, schema), weights=weights)
 
 
-def read_arrays(data: Any, *, labeled: bool) -> tuple[npz.NamedArray, npz.NamedArray | None]:
-    """Return the features of a file or of a pair ``(x, y)``, and the labels if ``labeled``."""
+def read_arrays(
+    data: Any, schema: Schema, *, labeled: bool
+) -> tuple[npz.NamedArray, npz.NamedArray | None]:
+    """Return the features of a file or of a pair ``(x, y)``, and the labels if ``labeled``.
+
+    Named label columns are put in the order of the outputs of the model that ``schema`` describes.
+    """
     if not isinstance(data, Path):
-        x, y = (npz.NamedArray(f"data: array {n!r}", a) for n, a in validate_arrays(data).items())
+        arrays = validate_arrays(data, schema.output_names)
+        x, y = (npz.NamedArray(f"data: array {name!r}", one) for name, one in arrays.items())
         return x, y
     if data.suffix.lower() == ".npz":
         if labeled:
-            return npz.read_xy(data, PREFERRED_SPLITS)
+            return npz.read_xy(data, PREFERRED_SPLITS, schema.output_names)
         return npz.read_x(data, PREFERRED_SPLITS), None
     if data.suffix.lower() == ".npy":
         if labeled:

@@ -319,7 +319,9 @@ class BlockWriter:
         assert self._layout is not None
         schema, reconstruct = self._schema, self._config.reconstruct
         if reconstruct:
-            schema = replace(schema, task="regression", outputs=schema.features, class_names=())
+            schema = replace(
+                schema, task="regression", outputs=schema.features, class_names=(), array_targets=()
+            )
         elif moments and schema.task == "regression" and self._config.standardize_target:
             schema = replace(schema, target=schema.target or moments.scale())
         return Manifest(

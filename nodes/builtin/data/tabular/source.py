@@ -79,7 +79,7 @@ class TabularSource(Source):
                     source = open_files(path, reading, sql=options.sql)
                 else:
                     if path is not None:
-                        x, y = read_arrays(path, labeled=labeled)
+                        x, y = read_arrays(path, schema, labeled=labeled)
                         weights = read_file_weights(path, len(x.values)) if labeled else None
                         data, path = x.values if y is None else (x.values, y.values), None
                     if known is not None:

@@ -11,12 +11,15 @@ import pytest
 from sklearn import metrics as reference
 
 import paramserver
+from nodes.builtin.data import DataConfig, load_dataset
 from nodes.builtin.data.analysis.tabular import analyze_tabular
+from nodes.builtin.data.sources import save_in_memory
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.metrics_text import format_report
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.spark_outputs import SparkOutputs
 from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.cli.model import predict
@@ -244,3 +247,32 @@ def test_a_faulty_indicator_matrix_is_not_taken_for_lists_of_classes(
     path = write_rows(tmp_path / "rows.jsonl", {"x": np.arange(30) / 7, "tags": rows * 10})
     with pytest.raises(UserError, match=message):
         task_of(path, data__task="multilabel")
+
+
+@pytest.mark.parametrize("task", ["regression", "multilabel"])
+def test_the_columns_of_y_are_matched_by_name_if_x_is_an_array(
+    tmp_path: Path, rng: np.random.Generator, task: str
+) -> None:
+    def saved(name: str, *data: Any) -> Path:
+        (tmp_path / name).mkdir()
+        return Path(str(save_in_memory(data, tmp_path / name)["data.path"]))
+
+    x = rng.normal(size=(ROWS, 2))
+    values = 1 * (x > [0, 1]) if task == "multilabel" else x * [1, 10] + [0, 100]
+    y = pa.table({"p": values[:, 0], "q": values[:, 1]})
+    swapped = y.select(["q", "p"])
+    model, tested = fit(saved("old", x, y, x, swapped), 5)
+    assert (model.schema.task, model.schema.output_names) == (task, ("p", "q"))
+    assert [list(row.get("probabilities") or row["y"]) for row in served(model, [[0, 0]])] == [
+        ["p", "q"]
+    ]
+    later = saved("later", x, swapped)
+    for data in ((x, values), (x, y), (x, swapped), later):
+        loss = paramserver.evaluate(model, data, device="numpy")["loss"]
+        assert loss == pytest.approx(tested["loss"], rel=1e-4)
+    base, paths = read_pretrained(model.path), (later, saved("plain", x, values))
+    tuned = [load_dataset(DataConfig(path=path, task=task), base) for path in paths]
+    assert [data.schema.output_names for data in tuned] == [("p", "q")] * 2
+    np.testing.assert_array_equal(*(data.train.labels() for data in tuned))
+    with pytest.raises(UserError, match="'p', 'r', not 'p', 'q'"):
+        paramserver.evaluate(model, (x, y.rename_columns(["p", "r"])), device="numpy")
