@@ -67,7 +67,7 @@ class Pretrained:
         """Return the `data` keys that a recipe inherits, if it sets only the keys ``given`` itself."""
         known, given, old = self.schema.tabular, set(given), self.keys or {}
         names = [*SCALING_KEYS, "standardize_target", "example_shape", "split_seed"]
-        same_task = not old.get("reconstruct") and not given & {"classes", "class_names"}
+        same_task = not given & {"classes", "class_names"}
         if config.kind in TABULAR_FORMATS and known is not None:
             names += ["label", "pipeline", "header", "decimal", *COLUMN_KEYS]
             if "label" in given:
@@ -77,8 +77,12 @@ class Pretrained:
             names += ["pipeline", "image_size"]
         elif config.kind == "text":
             names = ["context_length"]
+        if "reconstruct" in given:
+            same_task &= config.reconstruct == old.get("reconstruct", False)
         if same_task and config.kind in (*TABULAR_FORMATS, "npz"):
             names.append("task")
+        if same_task and "task" not in given and config.kind != "text":
+            names.append("reconstruct")
         if given & set(SPLIT_KEYS):  # they exclude each other
             given |= set(SPLIT_KEYS)
         default = DataConfig(source="digits").model_dump(mode="json")

@@ -52,6 +52,11 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
     base = pretrained.schema if (pretrained := read_pretrained(path)) else None
     classes, features = schema.labels, _match_features(model, path, base, schema)
     known = _class_indices(base, schema)
+    reconstructs = bool(features and pretrained and (pretrained.keys or {}).get("reconstruct"))
+    reconstructs &= (schema.task, schema.outputs) == ("regression", schema.features)
+    if base is not None and reconstructs:
+        classes = _feature_names(schema)  # an autoencoder's outputs move with its features
+        known = {name: index for index, name in enumerate(_feature_names(base))}
     try:
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
@@ -79,7 +84,9 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
                     target[...] = values
                     continue
                 target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
-                if model.positions == 1:  # the logits of a multi-label model are independent
+                if reconstructs:
+                    target[...] = 0.0
+                elif model.positions == 1:  # the logits of a multi-label model are independent
                     mean = values.mean(axis=0) if schema.task == "classification" else 0.0
                     target[...] = mean - (NEW_CLASS_MARGIN if values.ndim == 1 else 0.0)
                 target[shared] = values[[known[classes[index]] for index in shared]]
@@ -124,7 +131,7 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
             "file, so a layer that reads the embeddings by position must adapt"
         )
     if axes and (new := [repr(name) for name in classes if name not in known]):
-        noun = "characters" if model.positions > 1 else "classes"
+        noun = "characters" if model.positions > 1 else "outputs" if reconstructs else "classes"
         text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
     if not axes and any(known.get(name, index) != index for index, name in enumerate(classes)):
         text += (
@@ -153,6 +160,14 @@ def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
     return {name: rows for name, rows in tables.items() if dims.get(name) == rows.dim}
 
 
+def _feature_names(schema: Schema) -> tuple[str, ...]:
+    """Return the names of the features of tabular data."""
+    from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
+
+    assert schema.tabular is not None
+    return tuple(load_pipeline(schema.tabular).feature_names())
+
+
 def _match_features(
     model: Model, path: Path, base: Schema | None, schema: Schema
 ) -> dict[str, tuple[npt.NDArray[np.intp], int]]:
@@ -169,9 +184,7 @@ def _match_features(
     """
     if base is None or base.tabular is None or schema.tabular is None:
         return {}
-    from nodes.builtin.data.tabular.model_inputs import load_pipeline  # slow to import
-
-    old, new = (load_pipeline(one).feature_names() for one in (base.tabular, schema.tabular))
+    old, new = _feature_names(base), _feature_names(schema)
     if old == new:
         return {}
     index = {name: row for row, name in enumerate(old)}

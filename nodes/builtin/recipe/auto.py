@@ -258,18 +258,24 @@ def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, o
     with suppress_echo():
         label = summarize_label(config, strict=infer)
     last = "" if "data.label" in given else " (the last column; --label selects another)"
-    if label.task is not None:
-        task = label.task if infer else task
-        echo(f"{config.path}: {_describe_task(task)} of {label.description}{last}")
-        return {"label": label.key, "task": task}
-    if infer and label.numbers is not None and _is_continuous(np.array(label.numbers, float)):
+    if infer and label.task is not None:
+        task = label.task
+    elif infer and label.numbers is not None and _is_continuous(np.array(label.numbers, float)):
         task = "regression"
-    values = "text"
-    if label.numbers is not None:
+    line = f"{_describe_task(task)} of {label.description}{last}"
+    if config.reconstruct:
+        line = (
+            f"reconstruction of the features, without {label.description}{last}; "
+            "--set data.reconstruct=false predicts that label"
+        )
+    elif label.numbers is not None:
         other = "classification predicts classes"
         other = other if task == "regression" else "regression predicts numbers"
-        values = f"{pluralize(len(label.numbers), 'distinct number')} (--set data.task={other})"
-    echo(f"{config.path}: {task} of {label.description}{last}, which has {values}")
+        count = pluralize(len(label.numbers), "distinct number")
+        line += f", which has {count} (--set data.task={other})"
+    elif label.task is None:
+        line += ", which has text"
+    echo(f"{config.path}: {line}")
     return {"label": label.key, "task": task}
 
 

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 import paramserver
 from nodes.builtin.driver.in_process import _Runner
 from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import ModelError
 from tests.harness.tables import csv_text
 
@@ -195,3 +196,23 @@ def test_a_new_class_is_learned(tmp_path: Path, rng: np.random.Generator) -> Non
 
     tuned = train(points("new.csv", 3), train(points("old.csv", 2), epochs=3), epochs=12)
     assert paramserver.evaluate(tuned, device="numpy")["accuracy"] > 0.9  # type: ignore[operator]
+
+
+@pytest.mark.parametrize("suffix", [".csv", ".npz"])
+def test_an_autoencoder_stays_one(tmp_path: Path, rng: np.random.Generator, suffix: str) -> None:
+    def rows(name: str, sites: str) -> Path:
+        table = pumps(rng, "classification", sites, "a", "bc")
+        return write(
+            tmp_path / f"{name}{suffix}", {n: table[n] for n in ("site", "heat", "load", "state")}
+        )
+
+    base = train(old := rows("old", "ab"), epochs=1, data__reconstruct=True)
+    tuned = train(new := rows("new", "abc"), base, **frozen(base))
+    assert (tuned.schema.task, tuned.schema.outputs) == ("regression", tuned.schema.features)
+    after = tuned.predict(old)
+    kept = after.any(axis=0)  # the output for the new site is 0
+    assert (~kept).sum() == (suffix == ".csv")
+    np.testing.assert_allclose(after[:, kept], base.predict(old), atol=1e-5)
+    for key, value in [("data.task", "classification"), ("data.reconstruct", False)]:
+        data = load_recipe(new, flags={"model.weights": str(base.path), key: value}).config.data
+        assert (data.task, data.reconstruct) == ("classification", False)
