@@ -107,6 +107,7 @@ class GraphBuilder:
         features: The number of dense features of an example.
         ids: The description of an example's ids, if the data has ids.
         is_binary: True if the outputs are the logits of two classes.
+        warm_start: True if the weights start from those of another model.
         vertices: The vertices so far, in topological order.
         layer_index: The number of configured layers built so far.
         steps: Inside a time-distributed block, its number of time steps. Layers and sources there
@@ -118,6 +119,7 @@ class GraphBuilder:
     features: int
     ids: IdSchema | None
     is_binary: bool
+    warm_start: bool
     vertices: list[Vertex] = field(default_factory=list)
     layer_index: int = 0
     steps: int | None = None

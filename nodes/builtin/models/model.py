@@ -136,7 +136,9 @@ class Model:
             )
         losses = [out.loss or config.loss or "cross_entropy" for out in config.output_configs]
         is_binary = outputs == 2 and losses[0] in CLASSIFICATION_LOSSES
-        builder = GraphBuilder(build, outputs, self.inputs, ids, is_binary)
+        builder = GraphBuilder(
+            build, outputs, self.inputs, ids, is_binary, config.weights is not None
+        )
         inputs = self._split_inputs(builder)
         sources = builder.add_layers(config.layers, inputs, config.output_names)
         self.vertices = tuple(builder.vertices)

@@ -13,6 +13,12 @@ from paramserver_kernels.ops.sparse import BagSpec
 
 DEFAULT_RANK = 8
 EMBEDDING_INIT_SCALE = 0.01
+WARM_START_INIT_SCALE = 1e-6
+"""The scale of new rows in fine-tuning.
+
+The old model reads an id without a row as zeros, so a new row must be too small to change a prediction.
+It cannot be exactly zero, where neither a product of factors nor a ReLU has a gradient.
+"""
 
 
 def linear_model(scope: LayerScope, config: LayerConfig) -> VertexRef:
@@ -80,4 +86,6 @@ def _rows_spec(scope: LayerScope, config: LayerConfig, dim: int, init_scale: flo
         raise scope.error(f"a model can have at most {MAX_SPARSE_TABLES} sparse layers")
     if scope.frozen:  # keep the loaded rows; other ids read as zeros, as they do in inference
         return RowsSpec(dim=dim, optimizer=SparseOptimizer(name="sgd"), init_scale=0.0)
+    if scope.builder.warm_start:
+        init_scale = min(init_scale, WARM_START_INIT_SCALE)
     return config.rows_spec(dim, init_scale)

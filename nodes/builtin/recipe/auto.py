@@ -22,7 +22,6 @@ from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.remote.mirror import local_sources
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.models.file import read_model
-from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.recipe import sparse_defaults
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.dense_defaults import PATIENCE, DataSize, default_model, default_training
@@ -203,14 +202,8 @@ def _inherited_model(recipe: Recipe, task: Task) -> dict[str, Any] | None:
         layers[-1].pop("units", None)  # the classes may differ
     if saved.schema.task != task:
         model.pop("loss", None)
-    # An id without a row counts as zeros, so a new row starts from zeros too. The factors of a
-    # factorization machine cannot: the gradient of a product of zeros is zero.
-    if all(layer.get("type") != "factorization_machine" for layer in layers):
-        for layer in layers:
-            if layer.get("type") in SPARSE_TYPES and not (
-                layer.get("frozen") or layer.get("activation")
-            ):
-                layer["init_scale"] = 0.0
+    for layer in layers:
+        layer.pop("init_scale", None)  # new rows would change the predictions for their ids
     return model
 
 

@@ -216,3 +216,22 @@ def test_an_autoencoder_stays_one(tmp_path: Path, rng: np.random.Generator, suff
     for key, value in [("data.task", "classification"), ("data.reconstruct", False)]:
         data = load_recipe(new, flags={"model.weights": str(base.path), key: value}).config.data
         assert (data.task, data.reconstruct) == ("classification", False)
+
+
+@pytest.mark.parametrize("own_layers", [False, True])
+def test_new_factors_start_without_effect_and_are_learned(
+    tmp_path: Path, rng: np.random.Generator, own_layers: bool
+) -> None:
+    def ratings(name: str, users: int, items: int) -> Path:
+        user, item = users + rng.integers(10, size=600), items + rng.integers(10, size=600)
+        rating = 1.5 * (-1.0) ** (user + item)  # only the factors can explain it
+        return write(tmp_path / name, {"user_id": user, "item_id": item, "rating": rating})
+
+    layers = {"model.layers": [{"type": "factorization_machine", "optimizer": {"name": "adagrad"}}]}
+    base = train(ratings("old.csv", 0, 0), epochs=4, **layers)
+    keys = layers if own_layers else {}
+    new = ratings("new.csv", 5, 5)
+    tuned = train(new, base, **keys, **frozen(base))
+    np.testing.assert_allclose(tuned.predict(new), base.predict(new), atol=1e-4)
+    # No row of the old model gives these ids a gradient.
+    assert r2(train(ratings("unknown.csv", 20, 20), base, epochs=4, **keys)) > 0.9
