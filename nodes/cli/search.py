@@ -10,7 +10,7 @@ import typer
 
 from nodes.builtin import load_recipe, recipe_name
 from nodes.cli import options
-from paramserver.base import echo, escape_controls, suppress_echo
+from paramserver.base import echo, escape_controls, only_warnings
 from paramserver.cli import Json, Sets, exit_by_signal, interruptible, panel_option
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode
@@ -69,7 +69,7 @@ def search(
     result = SearchResult(recipe_name(recipe) if recipe else "resumed")
     session = None
     try:
-        with record_error(result), suppress_echo(progress is ProgressMode.NONE):
+        with record_error(result), only_warnings(progress is ProgressMode.NONE):
             flags = {
                 "seed": seed,
                 "train.epochs": epochs,

@@ -22,7 +22,7 @@ from nodes.builtin import (
 )
 from nodes.cli import options
 from nodes.run import AUTO, check_no_counts, finished_result, resume_source
-from paramserver.base import echo, pluralize, run_loop, suppress_echo
+from paramserver.base import echo, only_warnings, pluralize, run_loop
 from paramserver.checkpoint import BEST_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
@@ -205,7 +205,7 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
     watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
     command = Foreground(result, progress, watched)
     try:
-        with record_outcome(result), suppress_echo(progress is ProgressMode.NONE), command.stack:
+        with record_outcome(result), only_warnings(progress is ProgressMode.NONE), command.stack:
             yield command
     finally:
         signaled = command.signals is not None and command.signals.received is not None

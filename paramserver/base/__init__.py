@@ -130,6 +130,7 @@ if TYPE_CHECKING:
         format_columns,
         join_first,
         mute_notes,
+        only_warnings,
         pluralize,
         record_echo,
         redirect_echo,

@@ -183,6 +183,18 @@ def suppress_echo(quiet: bool = True) -> AbstractContextManager[object]:
     return redirect_echo(lambda text: None) if quiet else contextlib.nullcontext()
 
 
+def only_warnings(quiet: bool = True) -> AbstractContextManager[object]:
+    """Discard `echo` output that does not start with "warning: ", if ``quiet`` is True."""
+    outer = _sink.get()
+
+    def show(text: str) -> None:
+        if text.startswith("warning: "):
+            with _setting(_sink, outer), _setting(_record, None), _setting(_replacements, ()):
+                echo(text)
+
+    return redirect_echo(show) if quiet else contextlib.nullcontext()
+
+
 def mute_notes(muted: bool = True) -> AbstractContextManager[object]:
     """Discard `echo` output within this context, if ``muted`` is True.
 

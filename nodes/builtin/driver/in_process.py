@@ -16,7 +16,7 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.worker.backend import RecipeBackend
 from nodes.run import Peers, driver_config, flatten
-from paramserver.base import new_identity
+from paramserver.base import new_identity, suppress_echo
 from paramserver.errors import ConfigurationError
 from paramserver.monitor import RunPage
 from paramserver.peer import LOOPBACK, Peer
@@ -59,6 +59,7 @@ def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
     with tempfile.TemporaryDirectory(prefix="paramserver-fit-") as name:
         directory, overrides = Path(name), {"cluster.peers": 1, **overrides}
         with (
+            suppress_echo(),
             private_cache(directory / "cache"),
             _Runner(data=data, output=directory / "run", progress=False, **overrides) as runner,
         ):

@@ -109,7 +109,7 @@ def train(
             calling thread. The run does not wait for them. A callback that returns True stops the run
             gracefully, with the status "stopped". An exception in a callback also stops the run, and is
             then re-raised.
-        progress: Show progress on stderr, or below the cell in a notebook.
+        progress: Show progress on stderr, or below the cell in a notebook. Warnings are always shown.
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
             Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
             ``shards``, ``workers``, ``cpus``, ``gpus`` and ``memory`` match the command-line

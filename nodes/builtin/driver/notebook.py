@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from nodes.builtin.inference.metrics_text import describe_baseline, main_metrics, summary_metrics
-from paramserver.base import pluralize, redirect_echo, suppress_echo
+from paramserver.base import only_warnings, pluralize, redirect_echo
 from paramserver.errors import NotReady
 from paramserver.training import Result
 from paramserver_kernels.errors import KernelError
@@ -21,7 +21,7 @@ MAX_POINTS = 500
 
 @contextlib.contextmanager
 def reporting(*, progress: bool) -> Iterator[None]:
-    """Show or suppress the messages of a function of the Python API, and translate device errors.
+    """Show the messages of a function of the Python API, or only warnings; translate device errors.
 
     In a Jupyter kernel the messages go to stdout. Notebooks show stderr in red, which would make
     every line look like an error.
@@ -29,8 +29,11 @@ def reporting(*, progress: bool) -> Iterator[None]:
     Raises:
         NotReady: The code inside the context raised a `KernelError`.
     """
-    in_notebook = progress and "ipykernel" in sys.modules
-    with redirect_echo(print) if in_notebook else suppress_echo(not progress):
+    in_notebook = "ipykernel" in sys.modules
+    with (
+        redirect_echo(print) if in_notebook else contextlib.nullcontext(),
+        only_warnings(not progress),
+    ):
         try:
             yield
         except KernelError as error:

@@ -215,17 +215,17 @@ class TrainingSession(Session[RecipeTask]):
                     f"early_stopping.{key}: needs validation data: set data.validation, such as 0.1"
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
-        notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
-        notes += check_schedule(recipe.scheduled_train, dataset.examples)
-        notes += check_reserved_gpus(recipe)
+        warnings = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
+        warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
             train, launched = recipe.train, self._launched
             steps = train.epochs * -(-dataset.examples // train.batch_size)
             workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
             validations = train.epochs if len(dataset.validation) else 0
-            notes += check_rounds(steps, train.local_steps, workers, validations)
+            warnings += check_rounds(steps, train.local_steps, workers, validations)
         solver_notes = check_solver(recipe, model, dataset) if solves else []
-        notes += solver_notes if checkpoint is None else []  # the stored recipe has every key
+        warnings += solver_notes if checkpoint is None else []  # the stored recipe has every key
+        notes = [*(f"warning: {line}" for line in warnings), *check_reserved_gpus(recipe)]
         plan = task.plan(result.run, self._join)
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)

@@ -44,7 +44,8 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
 
     Returns:
         A log line that lists the randomly initialized layers, the frozen layers, and any
-        difference in scaling. It also counts the `matching_rows`, which the caller uploads.
+        difference in scaling. It also counts the `matching_rows`, which the caller uploads. The
+        line is a warning if the loaded weights do not mean what they meant in the file.
 
     Raises:
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
@@ -133,17 +134,18 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
     if axes and (new := [repr(name) for name in classes if name not in known]):
         noun = "characters" if model.positions > 1 else "outputs" if reconstructs else "classes"
         text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
-    if not axes and any(known.get(name, index) != index for index, name in enumerate(classes)):
+    reordered = not axes and any(known.get(name, i) != i for i, name in enumerate(classes))
+    if reordered:
         text += (
             "; the classes are in another order than in that file, and are matched by position, "
             "because the output layer is not dense"
         )
-    if base is not None and (differences := _scaled_differently(base, schema)):
+    if differences := _scaled_differently(base, schema) if base is not None else []:
         text += (
             f"; the {' and the '.join(differences)} are scaled differently than in that file, so "
             "training does not start from its predictions"
         )
-    return text
+    return f"warning: {text}" if moved or reordered or differences else text
 
 
 def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:

@@ -63,7 +63,7 @@ def search(
         output: The search's directory; defaults to a new one under ``runs/``.
         resume: The directory of a search to continue, instead of ``recipe`` and ``over``. Pass
             ``parallel`` and the cluster manager again; ``trials`` may be raised.
-        progress: Show progress on stderr, or below the cell in a notebook.
+        progress: Show progress on stderr, or below the cell in a notebook. Warnings are always shown.
         **overrides: Recipe keys for all trials, as for `paramserver.train`: ``epochs=10``,
             ``on="ray"``, ``peers=1``.
 

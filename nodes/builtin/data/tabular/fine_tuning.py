@@ -77,7 +77,7 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     weights = config.sample_weight
     if weights is None and known.sample_weight is not None:
         if (found := match_weights(source, known)) is None:
-            echo(f"{source.name}: has no sample weights, so all rows count equally")
+            echo(f"warning: {source.name}: has no sample weights, so all rows count equally")
         elif found not in map(str, drop) or not base.changed(config, "drop"):
             weights = found if source.named else int(found)
     keys: dict[str, object] = {"drop": drop, "label": label, "sample_weight": weights}
@@ -85,7 +85,8 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
         name = getattr(config, key)
         if isinstance(name, str) and name not in present and not base.changed(config, key):
             echo(
-                f"{source.name}: has no column {name!r}, so data.{key} of model.weights is ignored"
+                f"warning: {source.name}: has no column {name!r}, so data.{key} of model.weights is "
+                "ignored"
             )
             keys[key] = None
     return config.model_copy(update=keys)

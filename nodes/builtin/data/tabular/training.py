@@ -107,7 +107,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
                 name, data, features, label_columns, weights, split_by, verbatim, config, base
             )
             if leak := rows.leak or _find_leak_in_dropped(source, read, label_columns, config):
-                echo(f"{data.name}: {leak}")
+                echo(f"warning: {data.name}: {leak}")
             for line in source.unusual:
                 echo(f"{data.name}: {line}")
         paths = ImagePaths(config.path, directories)

@@ -34,3 +34,7 @@ def test_notebook_output_goes_to_stdout(
     with reporting(progress=True):
         echo("in a notebook")
     assert capsys.readouterr() == ("in a notebook\n", "in a terminal\n")
+    with reporting(progress=False):
+        echo("epoch 1")
+        echo("warning: a leak")
+    assert capsys.readouterr() == ("warning: a leak\n", "")
