@@ -76,7 +76,7 @@ def evaluate_model(
         DeviceError: No device matches `device`.
     """
     schema = trained.schema
-    with contextlib.ExitStack() as stack:
+    with _with_evaluation_advice(), contextlib.ExitStack() as stack:
         if data is not None:
             options = trained.input_options(label, header, sql, labeled=True)
             inputs = stack.enter_context(open_inputs(data, schema, options))
@@ -118,6 +118,20 @@ def evaluate_model(
         **metrics,
         "warnings": find_warnings(schema, metrics, weighted=weighted),
     }
+
+
+@contextlib.contextmanager
+def _with_evaluation_advice() -> Iterator[None]:
+    """Replace the advice to set `data.on_error`, which an evaluation takes from the model."""
+    try:
+        yield
+    except DataError as error:
+        from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE  # slow to import
+
+        if SKIP_ADVICE not in str(error):
+            raise
+        advice = 'leave out such rows: filter with --sql, or train with data.on_error = "skip"'
+        raise DataError(str(error).replace(SKIP_ADVICE, advice)) from None
 
 
 def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str, object]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -21,7 +22,7 @@ from nodes.builtin.data.config import (
 from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.models.config import ModelConfig
-from nodes.builtin.models.file import read_pretrained
+from nodes.builtin.models.file import MODEL_FILE, read_pretrained
 from nodes.builtin.recipe.config import Recipe
 from nodes.run import (
     RECIPE_FILE,
@@ -130,7 +131,7 @@ def load_recipe(
         with local_sources(preliminary.config.data) as local:
             document["data"] = {**document.get("data", {}), "source": local.kind}
         preliminary = without_model()
-    if (base := read_pretrained(preliminary.config.model.weights)) is not None:
+    if (base := read_pretrained(_with_model_file(preliminary.config.model).weights)) is not None:
         inherited = _inherited_keys(base, preliminary)
         document["data"] = {**inherited, **document.get("data", {})}
         preliminary = without_model()
@@ -311,8 +312,15 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
     data = recipe.data
     elsewhere = [key for key in PATH_KEYS if not _is_under_root(data.root, getattr(data, key))]
     data = make_absolute(data, ["root", *elsewhere])
-    model = make_absolute(recipe.model, ["weights"])
+    model = make_absolute(_with_model_file(recipe.model), ["weights"])
     return recipe.with_absolute_paths().model_copy(update={"data": data, "model": model})
+
+
+def _with_model_file(model: ModelConfig) -> ModelConfig:
+    """Replace a run's directory in `model.weights` by that run's model file."""
+    if model.weights is None or not os.path.isfile(model.weights / MODEL_FILE):
+        return model
+    return model.model_copy(update={"weights": model.weights / MODEL_FILE})
 
 
 def _is_under_root(root: Path | None, path: Path | None) -> bool:

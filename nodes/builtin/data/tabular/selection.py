@@ -43,6 +43,8 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
         )
     close = difflib.get_close_matches(column, data.names, n=1)
     hint = f" (did you mean {close[0]!r}?)" if close else f": it has {list_names(data.names)}"
+    if key.endswith("label") and {*map(str.strip, column.split(","))} <= set(data.names):
+        hint = ": for several labels, repeat --label or give a list"
     raise DataError(f"{data.name}: no column named {column!r}{hint}")
 
 

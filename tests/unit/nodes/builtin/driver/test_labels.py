@@ -202,6 +202,7 @@ def test_multi_label_classification(tmp_path: Path, rng: np.random.Generator, fo
     ("keys", "message"),
     [
         ({"data.label": ["a", "a"]}, "twice"),
+        ({"data.label": "a,b"}, "repeat --label"),
         ({"data.label": ["a", "b"], "data.task": "classification"}, "one label column"),
         ({"data.label": ["a", "b"], "data.task": "multilabel"}, "needs 0 or 1"),
         ({"data.label": "a", "data.task": "multilabel"}, "has no lists"),
@@ -276,3 +277,24 @@ def test_the_columns_of_y_are_matched_by_name_if_x_is_an_array(
     np.testing.assert_array_equal(*(data.train.labels() for data in tuned))
     with pytest.raises(UserError, match="'p', 'r', not 'p', 'q'"):
         paramserver.evaluate(model, (x, y.rename_columns(["p", "r"])), device="numpy")
+
+
+def test_evaluation_says_how_to_leave_out_a_new_class(tmp_path: Path) -> None:
+    model, _ = fit(write_rows(tmp_path / "old.csv", {"x": range(30), "y": ["a", "b"] * 15}), 1)
+    new = write_rows(tmp_path / "new.csv", {"x": range(3), "y": ["a", "b", "c"]})
+    with pytest.raises(UserError, match=r"line 4: .* --sql"):
+        paramserver.evaluate(model, new, device="numpy")
+    assert (
+        paramserver.evaluate(model, new, sql="FROM data WHERE y <> 'c'", device="numpy")["rows"]
+        == 2
+    )
+
+
+def test_the_documented_query_splits_tags(tmp_path: Path) -> None:
+    path = write_rows(tmp_path / "rows.csv", {"x": range(30), "tags": ["big;old", "", "big"] * 10})
+    query = "SELECT * REPLACE (coalesce(string_split(tags, ';'), []) AS tags) FROM data"
+    data = task_of(path, data__sql=query, data__test=0.0).dataset
+    assert (data.schema.class_names, data.train.labels().sum(axis=0).tolist()) == (
+        ("big", "old"),
+        [20, 10],
+    )

@@ -261,3 +261,10 @@ def test_a_model_of_a_table_refuses_arrays(base: TrainedModel) -> None:
     np.savez(path := base.path.with_name("later.npz"), x=np.eye(20), y=["b", "c"] * 10)
     with pytest.raises(DataError, match="was trained on a table"):
         load_dataset(DataConfig(path=path), read_pretrained(base.path))
+
+
+def test_a_run_directory_stands_for_its_model(base: TrainedModel, tmp_path: Path) -> None:
+    later = tmp_path / "later.csv"
+    later.write_text(csv_text(dict(reversed(pumps(1, ["west"], ["b", "c"]).items()))))
+    recipe = load_recipe(later, flags={"model.weights": str(base.path.parent)}, environ={}).config
+    assert (recipe.model.weights, recipe.data.label) == (base.path, "state")
