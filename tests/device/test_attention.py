@@ -16,6 +16,7 @@ SHAPES = [
     (2, 5, 6, 2),
     (3, 17, 48, 3),
     (2, 70, 20, 1),
+    (1, 33, 34, 1),
     pytest.param((2, 130, 144, 2), marks=pytest.mark.heavy),
 ]
 

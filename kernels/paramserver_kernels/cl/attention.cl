@@ -20,7 +20,7 @@
   const __global float *key_mask = masked ? mask + mask_off + (size_t)batch * steps : 0;           \
   const size_t sums_row = sums_off + ((size_t)batch * heads + head) * steps;
 
-#if LANES == 16
+#if !GPU
 
 /* Blocks of queries and keys are multiplied as [TILE][TILE] tiles in private memory; wider heads
  * are processed in slices. Scores are stored transposed, [key][query], so vector lanes correspond
@@ -279,107 +279,222 @@ __kernel void attention_gradient(
 
 #else
 
-/* Each work-item computes one position: its output, or its query, key and value gradients. It
- * processes SLICE elements at a time, accumulating in registers. */
+/* A work-group computes BLOCK positions of one head. It multiplies [BLOCK][BLOCK] tiles in local
+ * memory, and processes wider heads in slices, so neither its registers nor its local memory depend
+ * on the shape. Each work-item has ROWS x COLUMNS cells of a product. Results are accumulated in
+ * global memory, block by block, and only the work-item that has a cell ever accesses it there.
+ *
+ * Loops with barriers are do-while loops. PoCL, on which these kernels are tested, duplicates all code
+ * after a barrier that may be skipped, and would take a minute to compile them. */
 
-#define SLICE 64
+#define BLOCK GROUP_ITEMS
+#define PITCH (BLOCK + 1) /* so that a column of a tile is spread over all memory banks */
+#define ACROSS 16         /* the number of work-items that share a row of a product */
+#define DOWN (GROUP_SIZE / ACROSS)
+#define ROWS (BLOCK / DOWN)
+#define COLUMNS (BLOCK / ACROSS)
+#define ROW(i) ((int)get_local_id(0) / ACROSS + (i) * DOWN)
+#define COLUMN(j) ((int)get_local_id(0) % ACROSS + (j) * ACROSS)
+#define EACH_ROW(i) _Pragma("unroll") for (int i = 0; i < ROWS; i++)
+#define EACH_CELL(i, j) EACH_ROW(i) _Pragma("unroll") for (int j = 0; j < COLUMNS; j++)
+#define AT(tile, row, column) (tile)[(row) * PITCH + (column)]
+#define NEW_TILE(name) __local float name[BLOCK * PITCH]
+#define INLINE static inline __attribute__((always_inline))
 
-static inline float dot_product(const __global float *a, const __global float *b, int width)
+/* Up to BLOCK consecutive positions of one head, whose elements are read multiplied by `factor`. */
+typedef struct {
+  const __global float *start;
+  int stride, count;
+  float factor;
+} Block;
+
+#define BLOCK_AT(array, stride, position, factor)                                                  \
+  ((Block){(array) + (size_t)(position) * (stride), stride, steps - (position), factor})
+
+/* Whether query r attends to key c. */
+#define ATTENDS(r, c)                                                                              \
+  ((r) < steps && (c) < steps && (!causal || (c) <= (r)) && (!key_mask || key_mask[c] != 0))
+
+/* Load a block's slice that starts at column d, padded with zeros. Neighbors read adjacent floats. */
+INLINE void load_slice(Block block, int d, int width, __local float *tile)
 {
-  float sum = 0;
-  for (int d = 0; d < width; d++) sum += a[d] * b[d];
-  return sum;
+  const int column = get_local_id(0) % BLOCK;
+  for (int row = get_local_id(0) / BLOCK; row < BLOCK; row += GROUP_SIZE / BLOCK) {
+    const bool inside = row < block.count && d + column < width;
+    AT(tile, row, column) = inside ? block.start[row * block.stride + d + column] * block.factor : 0;
+  }
 }
 
-/* sums[SLICE] += factor * x */
-static inline void add_slice(float *sums, float factor, const __global float *x, int count)
+/* cells += a b, where either tile may be transposed. */
+INLINE void multiply(
+  const __local float *a, bool a_transposed, const __local float *b, bool b_transposed,
+  float cells[ROWS][COLUMNS])
 {
-#pragma unroll
-  for (int d = 0; d < SLICE; d++)
-    if (d < count) sums[d] += factor * x[d];
+#pragma unroll 4
+  for (int d = 0; d < BLOCK; d++)
+    EACH_CELL(i, j)
+      cells[i][j] += (a_transposed ? AT(a, d, ROW(i)) : AT(a, ROW(i), d)) *
+                     (b_transposed ? AT(b, COLUMN(j), d) : AT(b, d, COLUMN(j)));
 }
 
-static inline void store_slice(const float *sums, float factor, __global float *to, int count)
+/* The functions below are called by the whole work-group. They end with a barrier, after which their
+ * tiles may be overwritten. */
+
+/* cells = a b^T: the dot product of each position of a with each position of b. */
+INLINE void dot_products(
+  Block a, Block b, int width, __local float *left, __local float *right, float cells[ROWS][COLUMNS])
 {
-#pragma unroll
-  for (int d = 0; d < SLICE; d++)
-    if (d < count) to[d] = sums[d] * factor;
+  EACH_CELL(i, j) cells[i][j] = 0;
+  int d = 0;
+  do {
+    load_slice(a, d, width, left);
+    load_slice(b, d, width, right);
+    barrier(CLK_LOCAL_MEM_FENCE);
+    multiply(left, false, right, true, cells);
+    barrier(CLK_LOCAL_MEM_FENCE);
+  } while ((d += BLOCK) < width);
 }
 
-__kernel void attention(
+/* to[rows, width] = weights b + factors * to, with one factor for each of the work-item's rows. The
+ * `first` block does not read `to`. The first barrier also completes the caller's writes to `weights`. */
+INLINE void accumulate(
+  const __local float *weights, bool transposed, Block b, int width, __local float *right,
+  __global float *to, int stride, int rows, bool first, const float factors[ROWS])
+{
+  int d = 0;
+  do {
+    float cells[ROWS][COLUMNS] = {{0}};
+    load_slice(b, d, width, right);
+    barrier(CLK_LOCAL_MEM_FENCE);
+    multiply(weights, transposed, right, false, cells);
+    EACH_CELL(i, j)
+      if (ROW(i) < rows && d + COLUMN(j) < width) {
+        __global float *cell = to + ROW(i) * stride + d + COLUMN(j);
+        *cell = first ? cells[i][j] : *cell * factors[i] + cells[i][j];
+      }
+    barrier(CLK_LOCAL_MEM_FENCE);
+  } while ((d += BLOCK) < width);
+}
+
+/* Replace each row's value by the sum, or the maximum, over the work-items that share the row. */
+INLINE void reduce_rows(float values[ROWS], bool maximum, __local float *tile)
+{
+  EACH_ROW(i) AT(tile, ROW(i), COLUMN(0)) = values[i];
+  barrier(CLK_LOCAL_MEM_FENCE);
+  EACH_ROW(i) values[i] = AT(tile, ROW(i), 0);
+#pragma unroll 5
+  for (int x = 1; x < ACROSS; x++)
+    EACH_ROW(i)
+      values[i] = maximum ? fmax(values[i], AT(tile, ROW(i), x)) : values[i] + AT(tile, ROW(i), x);
+  barrier(CLK_LOCAL_MEM_FENCE);
+}
+
+GROUP_KERNEL void attention(
   const __global float *qkv, ulong qkv_off, const __global float *mask, ulong mask_off,
   __global float *out, ulong out_off, __global float *sums, ulong sums_off, int steps, int heads,
   int width, int causal, int masked, float scale, ulong items, int per_thread)
 {
-  const ulong positions = ((ulong)steps + TILE - 1) / TILE * TILE, item = get_global_id(0);
+  NEW_TILE(left);
+  NEW_TILE(right);
+  const ulong positions = ((ulong)steps + TILE - 1) / TILE * TILE, item = get_group_id(0) * BLOCK;
   const int r = item % positions;
   if (item >= items || r >= steps) return;
   HEAD
-  const __global float *query = q + (size_t)r * stride;
-  const int end = causal ? r + 1 : steps;
-  float row_max = -FLT_MAX, total = 0;
-  for (int c = 0; c < end; c++) {
-    if (key_mask && key_mask[c] == 0) continue;
-    const float score = dot_product(query, k + (size_t)c * stride, width) * scale;
-    const float running_max = score > row_max ? score : row_max;
-    total = total * exp(row_max - running_max) + exp(score - running_max);
-    row_max = running_max;
-  }
-  const float sum = total == 0 ? INFINITY : row_max + log(total);
-  sums[sums_row + r] = sum;
-  for (int d = 0; d < width; d += SLICE) {
-    float output[SLICE] = {0};
-    for (int c = 0; c < end; c++) {
-      if (key_mask && key_mask[c] == 0) continue;
-      const float score = dot_product(query, k + (size_t)c * stride, width) * scale;
-      add_slice(output, exp(score - sum), v + (size_t)c * stride + d, width - d);
+  __global float *to = out + out_off + head_start + (size_t)r * outer;
+  float row_max[ROWS], totals[ROWS] = {0};
+  EACH_ROW(i) row_max[i] = -FLT_MAX;
+  int c = 0;
+  do {
+    float scores[ROWS][COLUMNS], running_max[ROWS], factors[ROWS];
+    dot_products(BLOCK_AT(q, stride, r, 1), BLOCK_AT(k, stride, c, scale), width, left, right, scores);
+    EACH_ROW(i) running_max[i] = row_max[i];
+    EACH_CELL(i, j) {
+      if (!ATTENDS(r + ROW(i), c + COLUMN(j))) scores[i][j] = -INFINITY;
+      running_max[i] = fmax(running_max[i], scores[i][j]);
     }
-    store_slice(output, 1, out + out_off + head_start + (size_t)r * outer + d, width - d);
-  }
+    reduce_rows(running_max, true, left);
+    EACH_ROW(i) {
+      factors[i] = exp(row_max[i] - running_max[i]);
+      row_max[i] = running_max[i];
+      totals[i] *= factors[i];
+    }
+    EACH_CELL(i, j) {
+      const float e = exp(scores[i][j] - row_max[i]);
+      AT(left, ROW(i), COLUMN(j)) = e;
+      totals[i] += e;
+    }
+    accumulate(left, false, BLOCK_AT(v, stride, c, 1), width, right, to, outer, steps - r, c == 0,
+               factors);
+  } while ((c += BLOCK) < (causal ? r + 1 : steps));
+  reduce_rows(totals, false, left);
+  EACH_ROW(i)
+    if (r + ROW(i) < steps) {
+      const float factor = totals[i] == 0 ? 0 : 1 / totals[i];
+      for (int d = COLUMN(0); d < width; d += ACROSS) to[ROW(i) * outer + d] *= factor;
+      if (COLUMN(0) == 0)
+        sums[sums_row + r + ROW(i)] = totals[i] == 0 ? INFINITY : row_max[i] + log(totals[i]);
+    }
 }
 
-__kernel void attention_gradient(
+/* A work-group first computes the gradients of its queries from all blocks of keys, and then those of
+ * its keys and values from all blocks of queries. Each tile of probabilities is thus computed twice,
+ * but no two groups add to the same element, which would make the order of the sums vary. */
+GROUP_KERNEL void attention_gradient(
   const __global float *grad_output, ulong grad_output_off, const __global float *qkv,
   ulong qkv_off, const __global float *mask, ulong mask_off, const __global float *out,
   ulong out_off, const __global float *sums, ulong sums_off, __global float *grad_qkv,
   ulong grad_qkv_off, int steps, int heads, int width, int causal, int masked, float scale,
   ulong items, int per_thread)
 {
-  const ulong positions = ((ulong)steps + TILE - 1) / TILE * TILE, item = get_global_id(0);
-  const int at = item % positions;
-  if (item >= items || at >= steps) return;
+  NEW_TILE(left);
+  NEW_TILE(right);
+  NEW_TILE(probs);
+  const ulong positions = ((ulong)steps + TILE - 1) / TILE * TILE, item = get_group_id(0) * BLOCK;
+  const int own = item % positions;
+  if (item >= items || own >= steps) return;
   HEAD
   const __global float *grad = grad_output + grad_output_off + head_start,
                        *output = out + out_off + head_start;
-  __global float *to = grad_qkv + grad_qkv_off + (q - qkv - qkv_off) + (size_t)at * stride;
-  const size_t key_start = (size_t)at * stride;
-  /* The attention probability of query r for key c, and the gradient with respect to its score. */
-#define PROB                                                                                       \
-  exp(dot_product(q + (size_t)r * stride, k + (size_t)c * stride, width) * scale - sums[sums_row + r])
-#define GRAD_SCORE(prob)                                                                           \
-  prob * (dot_product(grad + (size_t)r * outer, v + (size_t)c * stride, width) - row_dot)
-#define ROW_DOT dot_product(grad + (size_t)r * outer, output + (size_t)r * outer, width)
-  for (int d = 0; d < width; d += SLICE) {
-    float grad_q[SLICE] = {0}, grad_k[SLICE] = {0}, grad_v[SLICE] = {0};
-    {
-      const int r = at;
-      const float row_dot = ROW_DOT;
-      for (int c = 0; c < (causal ? r + 1 : steps); c++) {
-        if (key_mask && key_mask[c] == 0) continue;
-        const float prob = PROB;
-        add_slice(grad_q, GRAD_SCORE(prob), k + (size_t)c * stride + d, width - d);
-      }
-    }
-    const int c = at;
-    for (int r = causal ? c : 0; r < steps && !(key_mask && key_mask[c] == 0); r++) {
-      const float row_dot = ROW_DOT, prob = PROB;
-      add_slice(grad_k, GRAD_SCORE(prob), q + (size_t)r * stride + d, width - d);
-      add_slice(grad_v, prob, grad + (size_t)r * outer + d, width - d);
-    }
-    store_slice(grad_q, scale, to + d, width - d);
-    store_slice(grad_k, scale, to + outer + d, width - d);
-    store_slice(grad_v, 1, to + 2 * outer + d, width - d);
+  __global float *grad_q = grad_qkv + grad_qkv_off + (q - qkv - qkv_off) + (size_t)own * stride;
+  float ones[ROWS];
+  EACH_ROW(i) ones[i] = 1;
+
+  /* Put the probabilities of the queries from r for the keys from c into `probs`, and the gradients
+   * with respect to their scores into `left`. */
+#define SCORE_GRADIENTS(r, c)                                                                      \
+  float row_dots[ROWS] = {0}, scores[ROWS][COLUMNS], grad_probs[ROWS][COLUMNS];                    \
+  EACH_ROW(i)                                                                                      \
+    for (int d = COLUMN(0); r + ROW(i) < steps && d < width; d += ACROSS) {                        \
+      const size_t at = (size_t)(r + ROW(i)) * outer + d;                                          \
+      row_dots[i] += grad[at] * output[at];                                                        \
+    }                                                                                              \
+  reduce_rows(row_dots, false, left);                                                              \
+  dot_products(BLOCK_AT(q, stride, r, 1), BLOCK_AT(k, stride, c, scale), width, left, right,       \
+               scores);                                                                            \
+  dot_products(BLOCK_AT(grad, outer, r, 1), BLOCK_AT(v, stride, c, 1), width, left, right,         \
+               grad_probs);                                                                        \
+  EACH_CELL(i, j) {                                                                                \
+    const bool attends = ATTENDS(r + ROW(i), c + COLUMN(j));                                       \
+    const float prob = attends ? exp(scores[i][j] - sums[sums_row + r + ROW(i)]) : 0;              \
+    AT(probs, ROW(i), COLUMN(j)) = prob;                                                           \
+    AT(left, ROW(i), COLUMN(j)) = prob * (grad_probs[i][j] - row_dots[i]);                         \
   }
+
+  int c = 0;
+  do {
+    SCORE_GRADIENTS(own, c)
+    accumulate(left, false, BLOCK_AT(k, stride, c, scale), width, right, grad_q, stride,
+               steps - own, c == 0, ones);
+  } while ((c += BLOCK) < (causal ? own + 1 : steps));
+  const int first = causal ? own : 0;
+  int r = first;
+  do {
+    SCORE_GRADIENTS(r, own)
+    accumulate(left, true, BLOCK_AT(q, stride, r, scale), width, right, grad_q + outer, stride,
+               steps - own, r == first, ones);
+    accumulate(probs, true, BLOCK_AT(grad, outer, r, 1), width, right, grad_q + 2 * outer, stride,
+               steps - own, r == first, ones);
+  } while ((r += BLOCK) < steps);
 }
 
 #endif

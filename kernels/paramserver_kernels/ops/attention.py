@@ -14,7 +14,7 @@ import numpy as np
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_arrays
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import Operation, WorkGroup
 from paramserver_kernels.errors import KernelError
 
 TILE = 64
@@ -22,6 +22,8 @@ TILE = 64
 
 It corresponds to the tiles of attention.cl.
 """
+GROUP = WorkGroup(128, 32)
+"""On a GPU, 128 work-items compute 32 positions of one head. `TILE` must be a multiple of that."""
 GRAIN = 1 << 16
 """Minimum multiply-adds per work-item on a CPU."""
 
@@ -168,5 +170,7 @@ def attention_gradient_reference(
 
 
 _SCALARS = (np.int32, np.int32, np.int32, np.int32, np.int32, np.float32)
-ATTENTION = Operation.of(attention_reference, "attention.cl", *_SCALARS)
-ATTENTION_GRADIENT = Operation.of(attention_gradient_reference, "attention.cl", *_SCALARS)
+ATTENTION = Operation.of(attention_reference, "attention.cl", *_SCALARS, group=GROUP)
+ATTENTION_GRADIENT = Operation.of(
+    attention_gradient_reference, "attention.cl", *_SCALARS, group=GROUP
+)
