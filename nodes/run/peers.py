@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
 from pathlib import Path
@@ -31,6 +30,7 @@ from paramserver.peer import (
     raise_open_file_limit,
 )
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
+from paramserver_kernels.operating_system import allowed_cores, gpu_counts, physical_memory
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
@@ -41,7 +41,12 @@ Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its wor
 MAX_LAUNCHED_WORKERS = 1024
 DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
-THREAD_VARIABLES = ("POCL_MAX_PTHREAD_COUNT", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
+THREAD_VARIABLES = (
+    "POCL_MAX_PTHREAD_COUNT",
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "VECLIB_MAXIMUM_THREADS",  # Apple's Accelerate, which is the BLAS of NumPy and PyTorch on macOS
+)
 SCRIPT_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
 
 
@@ -63,8 +68,8 @@ def max_local_peers(cores: int, memory: int) -> int:
 
 def _check_local_resources(launch: LaunchConfig, count: int) -> None:
     """Raise `UserError` if this machine cannot run ``count`` peers as ``launch`` asks."""
-    cores = len(os.sched_getaffinity(0))
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    cores = len(allowed_cores())
+    memory = physical_memory()
     most = max_local_peers(cores, memory)
     if count > most:
         raise UserError(
@@ -268,19 +273,11 @@ def _find_gpus() -> tuple[str, list[str] | None]:
 
     The GPUs are counted in the kernel's files, because the driver imports no framework.
     """
-
-    def count(pattern: str, accepts: Callable[[str], bool]) -> int:
-        with contextlib.suppress(OSError):
-            return sum(
-                accepts(file.read_text().strip()) for file in Path("/sys/class").glob(pattern)
-            )
-        return 0
-
+    gpus = gpu_counts()
     counts = {
-        # ROCm reads both of these, and prefers the first. Its CPUs are nodes with the ID 0.
-        "HIP_VISIBLE_DEVICES": count("kfd/kfd/topology/nodes/*/gpu_id", "0".__ne__),
-        "CUDA_VISIBLE_DEVICES": len(list(Path("/dev").glob("nvidia[0-9]*"))),
-        "ZE_AFFINITY_MASK": count("drm/renderD*/device/vendor", "0x8086".__eq__),
+        "HIP_VISIBLE_DEVICES": gpus["amd"],  # ROCm also reads the next variable, but prefers this
+        "CUDA_VISIBLE_DEVICES": gpus["nvidia"],
+        "ZE_AFFINITY_MASK": gpus["intel"],
     }
     for variable in filter(os.environ.__contains__, counts):
         names = os.environ[variable].replace(" ", "").split(",")

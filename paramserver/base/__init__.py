@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         content_hash,
         open_atomic,
         open_file,
+        pipe_with,
         regular_file_size,
         write_atomic,
     )

@@ -13,6 +13,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from paramserver.errors import NotReady
+from paramserver_kernels.operating_system import sync_to_disk
 
 _SPECIAL_FILES = {
     stat.S_IFIFO: "a pipe",
@@ -87,7 +88,7 @@ def open_atomic(path: Path) -> Iterator[BufferedWriter]:
         with part.open("wb") as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
         part.replace(path)
     except BaseException as error:
         with contextlib.suppress(OSError):
@@ -95,3 +96,18 @@ def open_atomic(path: Path) -> Iterator[BufferedWriter]:
         if not isinstance(error, OSError):
             raise
         raise NotReady(f"cannot write {path}: {error.strerror}: free some disk space") from error
+
+
+def pipe_with(content: bytes) -> BufferedReader:
+    """Return the read end of a pipe that holds ``content``, so that a secret never reaches a disk.
+
+    Raises:
+        OSError: The content exceeds the capacity of a pipe, which is usually 64 KiB.
+    """
+    read, write = os.pipe()
+    os.set_blocking(write, False)  # nobody reads yet, so a full pipe would block forever
+    with open(write, "wb", buffering=0) as pipe:
+        if pipe.write(content) != len(content):
+            os.close(read)
+            raise OSError(errno.EMSGSIZE, f"{len(content)} bytes do not fit into a pipe")
+    return open(read, "rb")

@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
-import sys
 import threading
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from aiohappyeyeballs import start_connection
+
+from paramserver_kernels.operating_system import bind_to_interface, bindable_interfaces
 
 HAPPY_EYEBALLS_DELAY = 0.25
 """Seconds before a host's next address is tried in parallel (RFC 8305)."""
@@ -68,7 +69,7 @@ def local_address(host: str, family: int = socket.AF_UNSPEC, interface: str = ""
         try:
             with socket.socket(found, socket.SOCK_DGRAM) as probe:
                 if interface:
-                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+                    bind_to_interface(probe, interface)
                 probe.connect(name)
                 return str(probe.getsockname()[0])
         except OSError as error:
@@ -85,10 +86,7 @@ def reachable_address(toward: Sequence[str] = (), family: int = socket.AF_INET) 
     """
     elsewhere = ELSEWHERE[socket.AddressFamily(family)]
     routes = [(host, "") for host in (*toward, socket.gethostname(), elsewhere)]
-    with contextlib.suppress(OSError):  # a sandbox may forbid the listing
-        routes += [
-            (elsewhere, name) for _, name in socket.if_nameindex() if sys.platform == "linux"
-        ]
+    routes += [(elsewhere, name) for name in bindable_interfaces()]
     for host, interface in routes:
         with contextlib.suppress(OSError, UnicodeError):
             address = ipaddress.ip_address(local_address(host, family, interface))

@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import sys
-import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -17,6 +13,7 @@ from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.catalog import table_log
 from paramserver.cluster import TableStorage
 from paramserver.errors import BadMessage, OutOfMemory, StorageFailed
+from paramserver_kernels.operating_system import lower_thread_priority
 
 T = TypeVar("T")
 
@@ -41,7 +38,7 @@ class StorageCalls:
     def __init__(self, storage: Directory | None, timeout: float) -> None:
         self._storage = storage
         self._timeout = timeout
-        self._threads = ThreadPoolExecutor(THREADS, "storage", _lower_priority)
+        self._threads = ThreadPoolExecutor(THREADS, "storage", lower_thread_priority, (NICENESS,))
         self._slots = asyncio.Semaphore(THREADS)
 
     @property
@@ -93,12 +90,3 @@ class StorageCalls:
     def close(self) -> None:
         """Let the threads exit once their calls return."""
         self._threads.shutdown(wait=False, cancel_futures=True)
-
-
-def _lower_priority() -> None:
-    if sys.platform == "linux":  # elsewhere, a priority belongs to the whole process
-        thread = threading.get_native_id()
-        with contextlib.suppress(OSError):
-            os.setpriority(
-                os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + NICENESS
-            )

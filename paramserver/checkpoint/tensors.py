@@ -13,7 +13,6 @@ import contextlib
 import json
 import math
 import mmap
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from io import BufferedWriter
 from pathlib import Path
@@ -25,6 +24,7 @@ from safetensors import SafetensorError, safe_open
 
 from paramserver.base import open_atomic, regular_file_size
 from paramserver.errors import BadCheckpoint
+from paramserver_kernels.operating_system import MAP_UNRESERVED
 
 COPY_BYTES = 4 << 20
 HEADER_ALIGNMENT = 64
@@ -35,8 +35,6 @@ _DTYPES: dict[str, np.dtype[Any]] = {
 }
 _DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 _METADATA = "__metadata__"
-_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
-"""Without it, Linux refuses a copy-on-write mapping that exceeds its memory. Python 3.13 names it."""
 
 
 Tensors = Mapping[str, npt.NDArray[Any]]
@@ -180,7 +178,7 @@ class MappedTensors:
             regular_file_size(path)
             with path.open("rb") as file:
                 if writable:
-                    self._map = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+                    self._map = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | MAP_UNRESERVED)
                 else:
                     self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
                 # The library checks all sizes and offsets, of this very file even if it is replaced.

@@ -14,6 +14,7 @@ from paramserver.base import open_file, secret_file_name
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
+from paramserver_kernels.operating_system import sync_to_disk
 
 MIN_SECRET_BYTES = 32
 """The shortest secret, which has 128 bits if it is hexadecimal. It must be this long because anyone who
@@ -40,7 +41,7 @@ def create_secret_file(path: Path) -> bool:
         with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=f"{path.name}.") as file:
             file.write(f"{secrets.token_hex(32)}\n")
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
             os.link(file.name, path)  # complete at once, and never over another peer's file
     except FileExistsError:
         return False

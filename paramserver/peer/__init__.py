@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerCommand
     from paramserver.peer.launch.lifeline import (
         die_with_launcher,
-        die_with_parent,
         read_bootstrap_info,
         watch_lifeline,
     )

@@ -24,7 +24,7 @@ TRACEBACK = "Traceback (most recent call last):"
 DRIVER_MODULE = "nodes.builtin.driver.detached"
 MIN_START_TIMEOUT = 120.0
 """Seconds that a driver may take to join the cluster, however short the cluster's timeouts are."""
-ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "VECLIB_MAXIMUM_THREADS": "1"}
 
 
 class DriverJob(FrozenModel):

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import resource
-from pathlib import Path
 
 from paramserver.errors import NotReady
+from paramserver_kernels.operating_system import memory_limit
 
 SHARD_MEMORY_FRACTION = 0.8
 """The share of the process's memory that a shard offers by default.
@@ -15,20 +14,10 @@ SHARD_MEMORY_FRACTION = 0.8
 The rest is left for connections, snapshots and a worker.
 """
 
-CGROUP_LIMITS = (
-    Path("/sys/fs/cgroup/memory.max"),
-    Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
-)
-"""The files that hold a container's memory limit in cgroup v2 and in cgroup v1."""
-
 
 def default_shard_memory() -> int:
     """Return the default ``cluster.shard_memory`` in bytes."""
-    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for path in CGROUP_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # absent, or "max"
-            limits.append(int(path.read_text()))
-    return int(SHARD_MEMORY_FRACTION * min(limits))
+    return int(SHARD_MEMORY_FRACTION * memory_limit())
 
 
 AMPLE_OPEN_FILES = 4096

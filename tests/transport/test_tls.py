@@ -299,14 +299,6 @@ def test_invalid_certificate_files_are_named(tmp_path: Path) -> None:
         TlsConfig(ca_file=site.file)
 
 
-@both_loops
-async def test_certificates_are_derived_without_memfd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "memfd_create")
-    secret = os.urandom(32)
-    async with serving(echo, secret=secret) as server, connected(server.address, secret=secret):
-        pass
-
-
 SAME_HOST = """
 import asyncio, sys
 import paramserver.peer.peer

@@ -5,7 +5,6 @@ pyopencl is imported lazily, so that a host without it can use the NumPy engine.
 
 import os
 import platform
-import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +12,7 @@ from paramserver_kernels.device import pip_pocl, target_cpu
 from paramserver_kernels.device.target_cpu import PoclState
 from paramserver_kernels.device.thread_affinity import pin_driver_threads
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
+from paramserver_kernels.operating_system import IS_LINUX, physical_memory
 
 INSTALL_HINT = (
     'install one (pip install "pyopencl[pocl]" provides a CPU device on Linux x86-64, apt install '
@@ -129,11 +129,11 @@ def numpy_device() -> DeviceInfo:
         platform="numpy",
         type="numpy",
         compute_units=os.cpu_count() or 1,
-        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        memory_bytes=physical_memory(),
         driver=np.__version__,
     )
 
 
 def pocl_wheel_unavailable() -> bool:
     """Return True if pip cannot install PoCL on this platform (anything but Linux on x86-64)."""
-    return not (sys.platform == "linux" and platform.machine() in ("x86_64", "AMD64"))
+    return not (IS_LINUX and platform.machine() in ("x86_64", "AMD64"))

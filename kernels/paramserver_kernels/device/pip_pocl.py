@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver_kernels.device.cache import kernel_cache_directory, write_atomic
+from paramserver_kernels.operating_system import mapped_files
 
 DIGESTS = frozenset({"d214aece60df73c75d8a678d33e4a51f4e5b594772dc74891b5451f909db6025"})
 """SHA-256 of libpocl in the wheel of pocl-binary-distribution 3.0."""
@@ -25,10 +26,7 @@ UNKNOWN_CPU = "generic"
 
 def is_loaded() -> bool:
     """Return True if any PoCL library is loaded in this process."""
-    try:
-        return "/libpocl" in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return False
+    return any("/libpocl" in str(path) for _, path in mapped_files())
 
 
 def detected_cpu(device: Any) -> str:
@@ -69,16 +67,7 @@ def _driver_library(device: Any) -> Path | None:
     A device handle starts with a pointer to its driver's dispatch table (OpenCL's cl_khr_icd).
     """
     (table,) = ctypes.cast(device.int_ptr, ctypes.POINTER(ctypes.c_size_t * 1)).contents
-    try:
-        maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="surrogateescape")
-    except OSError:
-        return None
-    for line in maps.splitlines():
-        bounds, *_, path = line.split(maxsplit=5)
-        first, end = (int(bound, 16) for bound in bounds.split("-"))
-        if first <= table < end:
-            return Path(path) if path.startswith("/") else None
-    return None
+    return next((path for addresses, path in mapped_files() if table in addresses), None)
 
 
 def _digest(library: Path) -> str:

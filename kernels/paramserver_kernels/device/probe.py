@@ -32,6 +32,7 @@ from paramserver_kernels.device.discovery import devices, numpy_device
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.operating_system import kill_group
 
 ICD_DIRECTORY = "/etc/OpenCL/vendors"
 """The directory with one ICD file per installed OpenCL driver."""
@@ -234,8 +235,7 @@ def run_child(
     except subprocess.TimeoutExpired:
         return ProbeResult(False, f"timed out after {timeout:.0f} s", timestamp=time.time())
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # including any compiler subprocesses
+        kill_group(process.pid)  # including any compiler subprocesses
         os.close(parent_end)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.communicate(timeout=EXIT_TIMEOUT)

@@ -15,6 +15,7 @@ from paramserver_kernels.device.probe import ProbeResult, check_drivers, icd_fil
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.operating_system import IS_LINUX
 
 DEVICE_TYPES = ("gpu", "cpu", "accelerator")
 """The device types, in the order in which `device.select = "auto"` prefers them."""
@@ -94,7 +95,7 @@ def select_gpus(
 ) -> list[DeviceInfo]:
     """Return the GPU that `select_device` picks, followed by the other matching GPUs of its kind.
 
-    Takes the same arguments as `select_device`. Returns at once if no system driver is installed.
+    Takes the same arguments as `select_device`. Returns at once if Linux has no system driver.
 
     Returns:
         The working GPUs, best first; empty if no GPU would be selected.
@@ -103,7 +104,7 @@ def select_gpus(
         DeviceError: A driver crashes or hangs during device enumeration.
     """
     selector = select.strip().lower()
-    if selector == "numpy" or not icd_files():
+    if selector == "numpy" or (IS_LINUX and not icd_files()):  # Apple's driver has no ICD file
         return []
     check_drivers(on_progress)
     working, _ = _probe_all(_matching(devices(target), selector), on_progress)

@@ -22,6 +22,7 @@ from pathlib import Path
 from paramserver_kernels.device import pip_pocl
 from paramserver_kernels.device.cache import kernel_cache_directory
 from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.operating_system import cpu_flags
 
 NATIVE_CPU = "native"
 """The value of `device.target_cpu` that leaves CPU detection to the compiler."""
@@ -31,7 +32,7 @@ ISA_LEVELS: Mapping[str, frozenset[str]] = {
     "x86-64-v3": frozenset(["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"]),
     "x86-64-v4": frozenset(["avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl"]),
 }
-"""The /proc/cpuinfo flags that each x86-64 microarchitecture level adds to the previous one."""
+"""The CPU flags that each x86-64 microarchitecture level adds to the previous one."""
 
 _BUILTINS = {"x86-64-v2": "sse41", "x86-64-v3": "avx2", "x86-64-v4": "avx512"}
 """The name of PoCL's built-in function library for each x86-64 level.
@@ -99,13 +100,7 @@ def host_isa_level() -> str | None:
     Linux omits flags that it does not support or that were disabled. Returns None if the machine is
     not x86-64 or reports no flags.
     """
-    try:
-        text = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    lines = {line for line in text.splitlines() if line.startswith("flags")}
-    sets = [set(line.partition(":")[2].split()) for line in lines]
-    return isa_level(set.intersection(*sets)) if sets else None
+    return isa_level(cpu_flags())
 
 
 def start(target: str | None = None) -> PoclState:

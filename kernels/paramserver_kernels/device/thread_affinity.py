@@ -4,15 +4,12 @@ Linux tends to wake two worker threads on the same core while the waking thread 
 takes 10 to 30 ms to migrate one, which is as long as many short training steps.
 """
 
-import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 
 from paramserver_kernels.engine.device_info import POCL
-
-TASKS = Path("/proc/self/task")
+from paramserver_kernels.operating_system import allowed_cores, pin, thread_ids
 
 
 @contextmanager
@@ -26,22 +23,13 @@ def pin_driver_threads(platform: str) -> Iterator[None]:
     if platform != POCL:
         yield
         return
-    before = _threads()
+    before = thread_ids()
     yield
     python_threads = {thread.native_id for thread in threading.enumerate()}
-    threads = sorted(_threads() - before - python_threads)
+    threads = sorted(thread_ids() - before - python_threads)
     if not threads:
         return
-    cores = sorted(os.sched_getaffinity(0))
+    cores = sorted(allowed_cores())
     if len(threads) == len(cores) > 1:
         for thread, core in zip(threads, cores, strict=True):
-            with suppress(OSError):  # the thread exited, or pinning is not permitted
-                os.sched_setaffinity(thread, {core})
-
-
-def _threads() -> set[int]:
-    """Return the IDs of this process's threads, or an empty set on systems other than Linux."""
-    try:
-        return {int(path.name) for path in TASKS.iterdir()}
-    except OSError:
-        return set()
+            pin(thread, {core})

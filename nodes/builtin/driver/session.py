@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -45,6 +44,7 @@ from paramserver.errors import (
 )
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
+from paramserver_kernels.operating_system import allowed_cores
 
 if TYPE_CHECKING:
     from paramserver.monitor import RunPage
@@ -192,7 +192,7 @@ class TrainingSession(Session[RecipeTask]):
             device = device.model_copy(update={"select": info.selector})
         if chooses:
             gpus = select_gpus(device.select, device.target_cpu, echo)
-            count = choose_peers(task, len(os.sched_getaffinity(0)), len(gpus))
+            count = choose_peers(task, len(allowed_cores()), len(gpus))
             if count > recipe.cluster.min_auto_peers:
                 task.recipe = with_peers(recipe, count)
         if self._launched is not None and (info != first or task.recipe is not recipe):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -31,6 +30,7 @@ from paramserver.training import (
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.device.selection import select_cpu
 from paramserver_kernels.factory import open_optimizer_device
+from paramserver_kernels.operating_system import allowed_cores
 from paramserver_kernels.optimizer import OptimizerRunner, Update, state_count
 
 MAX_BATCH_SIZE, MAX_ELEMENTS = 1024, 1 << 21
@@ -118,7 +118,7 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
         update=scale * _time_update(spec, values, config.select, config.target_cpu),
         add=scale * _time(partial(np.add, values, weights[: len(values)], out=out[: len(values)])),
         codecs={name: _time_codec(table, runner, values, scale) for name, table in tables.items()},
-        contention=1 / len(os.sched_getaffinity(0)) if info.is_host else 0.0,
+        contention=1 / len(allowed_cores()) if info.is_host else 0.0,
         overlap=1 - max(segments.sizes, default=spec.table.size) / spec.table.size,
     )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import threading
 from collections.abc import Callable, Iterator
@@ -25,6 +24,7 @@ from paramserver.monitor import ProgressDisplay
 from paramserver.peer import partition_cores
 from paramserver.scheduler import RunDocument
 from paramserver.training import Event, Result, new_run_name, read_validation
+from paramserver_kernels.operating_system import allowed_cores, pin
 
 TRIALS_DIR = "trials"
 
@@ -63,14 +63,12 @@ def place(recipe: Recipe, slot: int, slots: int) -> tuple[Recipe, set[int]]:
 @contextlib.contextmanager
 def _pinned(cores: set[int]) -> Iterator[None]:
     """Limit this thread, and the threads and processes that it starts meanwhile, to some cores."""
-    before = os.sched_getaffinity(0)
-    with contextlib.suppress(OSError):  # not permitted
-        os.sched_setaffinity(0, cores or before)
+    before = allowed_cores()
+    pin(0, cores or before)
     try:
         yield
     finally:
-        with contextlib.suppress(OSError):
-            os.sched_setaffinity(0, before)
+        pin(0, before)
 
 
 @dataclass(eq=False, repr=False)

@@ -6,7 +6,6 @@ written before it starts and again when it has ended, so a crash can neither los
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
@@ -14,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 from nodes.builtin.search.records import Settings, Trial
 from paramserver.base import open_file
 from paramserver.errors import NotReady, UserError
+from paramserver_kernels.operating_system import sync_to_disk
 
 JOURNAL_FILE = "search.jsonl"
 _RECORD = TypeAdapter[Settings | Trial](Settings | Trial)
@@ -78,7 +78,7 @@ class Journal:
                 file.truncate(self._size)  # drops the rest of a write that failed
                 file.write(line)
                 file.flush()
-                os.fsync(file.fileno())
+                sync_to_disk(file.fileno())
         except OSError as error:
             raise NotReady(
                 f"cannot write {self.path}: {error.strerror}: free some disk space"

@@ -28,6 +28,7 @@ from nodes.frameworks.jax.variables import Changes, fold_in
 from nodes.frameworks.loop import Batch, ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
 from paramserver.errors import UserError
+from paramserver_kernels.operating_system import allowed_cores
 
 TOLERANCE = 1e-3
 """The relative difference between two losses that is put down to rounding."""
@@ -263,6 +264,6 @@ def _device_name() -> str:
     device = jax.local_devices()[0]
     name = device.device_kind
     if device.platform == "cpu":  # XLA splits its sums by its number of threads
-        threads = os.environ.get("PJRT_NPROC") or len(os.sched_getaffinity(0))
+        threads = os.environ.get("PJRT_NPROC") or len(allowed_cores())
         name = f"CPU, {threads} thread{'s' * (str(threads) != '1')}"
     return f"JAX {jax.__version__} on {name}"

@@ -30,7 +30,7 @@ from paramserver.base import TERMINATION_SIGNALS, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
 from paramserver.errors import NotReady, UserError
-from paramserver.peer import die_with_parent
+from paramserver_kernels.operating_system import die_with_parent
 
 MAX_ERROR_CHARS = 1000
 _PACKAGES = tuple(

@@ -2,7 +2,7 @@
 
 A script cannot be rewound, so an evicted worker starts over. The process keeps its ID, its log and its
 lifeline, so its supervisor notices nothing. The lifeline delivers the cluster's secret only once. The
-next execution therefore inherits the secret in an anonymous file.
+next execution therefore inherits the secret in a pipe.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ import os
 import signal
 import sys
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import NoReturn
 
+from paramserver.base import pipe_with
 from paramserver.peer import BootstrapInfo
+from paramserver_kernels.operating_system import child_processes
 
 VARIABLE = "_PARAMSERVER_RESTART"
 
@@ -39,27 +40,18 @@ class Restarter:
                 self.name, self.run, line = json.load(file)
             self.bootstrap = BootstrapInfo.decode(line.encode(), f"in {VARIABLE}") if line else None
         self._environment, self._directory = dict(os.environ), os.getcwd()
-        self._inherited = _children()  # such as the `tee` of a shell's process substitution
+        self._inherited = child_processes()  # such as the `tee` of a shell's process substitution
 
     def restart(self, variables: Mapping[str, str]) -> NoReturn:
         """Kill the script's children, and execute the command again. Any thread may call this."""
         line = self.bootstrap.encode().decode() if self.bootstrap is not None else None
-        descriptor = os.memfd_create("restart", 0)
-        os.pwrite(descriptor, json.dumps([self.name, self.run, line]).encode(), 0)
-        _kill(_children() - self._inherited)
+        pipe = pipe_with(json.dumps([self.name, self.run, line]).encode())
+        os.set_inheritable(pipe.fileno(), True)
+        _kill(child_processes() - self._inherited)
         with contextlib.suppress(OSError):
             os.chdir(self._directory)
-        environment = {**self._environment, **variables, VARIABLE: str(descriptor)}
+        environment = {**self._environment, **variables, VARIABLE: str(pipe.fileno())}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
-
-
-def _children() -> set[int]:
-    children, parent = set(), str(os.getpid()).encode()
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError, IndexError):  # the process has exited
-            if file.read_bytes().rpartition(b")")[2].split()[1] == parent:
-                children.add(int(file.parent.name))
-    return children
 
 
 def _kill(children: Collection[int]) -> None:

@@ -16,6 +16,7 @@ from paramserver.base import content_hash, open_file
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import ParamserverError, StorageFailed
+from paramserver_kernels.operating_system import sync_to_disk
 
 Content = bytes | bytearray | memoryview
 OnProgress = Callable[[int], None]
@@ -220,7 +221,7 @@ class LocalDirectory(Directory):
             except OSError:  # another file system
                 _write_synced(new, _pieces(file, PART_BYTES, on_progress))
             else:
-                os.fsync(file.fileno())
+                sync_to_disk(file.fileno())
                 on_progress(new.stat().st_size)
 
         with source.open("rb") as file, self._staged(key, link_or_copy) as (staged, path):
@@ -309,7 +310,7 @@ def _write_synced(path: Path, parts: Iterable[Content]) -> None:
     with path.open("xb") as file:
         file.writelines(parts)
         file.flush()
-        os.fsync(file.fileno())
+        sync_to_disk(file.fileno())
 
 
 def _pieces(file: BinaryIO, size: int, on_progress: OnProgress) -> Iterator[bytes]:
@@ -321,7 +322,7 @@ def _pieces(file: BinaryIO, size: int, on_progress: OnProgress) -> Iterator[byte
 def _sync_folder(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_to_disk(descriptor)
     finally:
         os.close(descriptor)
 

@@ -21,6 +21,7 @@ from typing import IO, Any
 
 from paramserver.base import safe_path
 from paramserver.errors import NotReady
+from paramserver_kernels.operating_system import kill_group
 
 MAX_SILENCE = 120
 """Seconds without a message after which a child terminates itself."""
@@ -92,8 +93,7 @@ class ProbeProcess:
     def kill(self) -> None:
         """Kill the child's process group, including any compilers and linkers."""
         if self._process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+            kill_group(self._process.pid)
 
 
 @asynccontextmanager

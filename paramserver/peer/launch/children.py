@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import subprocess
 import time
 from collections.abc import Collection
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerCommand
+from paramserver_kernels.operating_system import allowed_cores, kill_group, pin
 
 POLL_INTERVAL = 0.1
 """Seconds between checks of child processes."""
@@ -58,8 +58,7 @@ class Child:
         finally:
             os.close(read)
         if command.cores:
-            with contextlib.suppress(OSError):  # not permitted, or already exited
-                os.sched_setaffinity(self.process.pid, command.cores)
+            pin(self.process.pid, command.cores)
 
     def send_bootstrap(self, bootstrap: BootstrapInfo | bytes) -> None:
         """Send the child its cluster's address and secret. Bytes are forwarded unchanged."""
@@ -95,8 +94,7 @@ def stop_children(children: Collection[Child], grace: float = STOP_TIMEOUT) -> N
     finally:
         for child in children:
             if child.process.poll() is None:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(child.process.pid, signal.SIGKILL)
+                kill_group(child.process.pid)
         _wait(children, KILL_TIMEOUT)
 
 
@@ -112,7 +110,7 @@ def partition_cores(count: int) -> list[set[int]]:
 
     With fewer cores than ``count``, all sets are empty, which means no pinning.
     """
-    cores = sorted(os.sched_getaffinity(0))
+    cores = sorted(allowed_cores())
     total = len(cores)
     if total < count:
         return [set()] * count

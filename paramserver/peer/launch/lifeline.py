@@ -8,7 +8,7 @@ however the launcher exits. Three mechanisms cover all cases:
 1. The child reads EOF, and shuts down without draining (`watch_lifeline`). This is also how a launcher
    stops a child on purpose, and it works through ``srun`` on another machine.
 2. A stopped or hung child cannot read. It has therefore asked Linux for SIGKILL when its parent exits
-   (`die_with_launcher`).
+   (`die_with_launcher`). On other systems, a thread stands in for that signal.
 3. Linux sends no signal if the parent had exited before that request. The child therefore checks the
    pipe for a hangup after it has made the request.
 
@@ -21,21 +21,18 @@ could die between the two calls, and the signal would never come.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import ctypes
 import os
 import select
-import signal
 from collections.abc import Callable
 
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.bootstrap import BootstrapInfo
+from paramserver_kernels.operating_system import die_with_parent
 
 MAX_BOOTSTRAP_BYTES = 65536
 """Maximum size of an encoded `BootstrapInfo`."""
 SHUTDOWN_TIMEOUT = 2.0
 """Seconds within which a child exits after its launcher."""
-PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have no parent-death signal
 
 
 def read_bootstrap_info(fd: int) -> BootstrapInfo:
@@ -56,12 +53,6 @@ def read_bootstrap_info(fd: int) -> BootstrapInfo:
     return BootstrapInfo.decode(line, f"on file descriptor {fd}: --lifeline")
 
 
-def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:
-    """Ask Linux to signal this process when the thread that created it exits; elsewhere do nothing."""
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(number), 0, 0, 0)
-
-
 def die_with_launcher(fd: int) -> None:
     """Ask the kernel to kill this process when its launcher exits, even if this process is stopped.
 
@@ -73,7 +64,7 @@ def die_with_launcher(fd: int) -> None:
     """
     die_with_parent()
     lifeline = select.poll()
-    lifeline.register(fd, 0)
+    lifeline.register(fd, select.POLLHUP)
     if any(event & select.POLLHUP for _, event in lifeline.poll(0)):
         raise TryAgain("the launcher exited")
 

@@ -1,8 +1,8 @@
 """Lets commands such as ``paramserver runs checkpoint`` discover the same user's local runs.
 
-A local run's random secret is never written to disk. It lives in a memfd of the launcher and
-disappears with that process. Commands read it through Linux's /proc, which only the same user and
-root may do. A file in the user's state directory points to the process.
+A local run's random secret is never written to disk. It lives in the launcher's memory, where only the
+same user and root can read it, and disappears with that process. A file in the user's state directory
+points to it.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from paramserver.base import write_atomic
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
+from paramserver_kernels.operating_system import publish, read_published
 
-MEMFD_NAME = "paramserver-run"
-"""Name of the memfd, as shown in /proc."""
+PUBLISHED_NAME = "paramserver-run"
+"""The name under which a launcher publishes its `LocalRun`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,23 +37,10 @@ class LocalRun:
 
 @dataclass(frozen=True, slots=True)
 class LauncherRef:
-    """The location of a `LocalRun`, given by the launcher's host, process ID and memfd descriptor."""
+    """The location of a `LocalRun`: the launcher's host, and the path at which it is published."""
 
     host: str
-    pid: int
-    memfd: int
-
-    def read(self) -> LocalRun:
-        """Read the run from the launcher's memfd.
-
-        Raises:
-            PermissionError: The launcher belongs to another user.
-            OSError, ValueError, TypeError: The launcher exited.
-        """
-        path = Path(f"/proc/{self.pid}/fd/{self.memfd}")
-        if not str(path.readlink()).startswith(f"/memfd:{MEMFD_NAME}"):
-            raise ValueError(f"process {self.pid} is not a launcher")
-        return LocalRun(**json.loads(path.read_bytes()))
+    path: str
 
 
 @contextlib.contextmanager
@@ -63,12 +51,10 @@ def register_local_run(run: str, cluster: str, address: str, secret: bytes) -> I
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError, NoWritableDirectory, NotReady):
-            memfd = os.memfd_create(MEMFD_NAME)
-            stack.callback(os.close, memfd)
-            info = LocalRun(run, cluster, address, secret.hex())
-            os.write(memfd, json.dumps(asdict(info)).encode())
+            info = json.dumps(asdict(LocalRun(run, cluster, address, secret.hex())))
+            published = stack.enter_context(publish(PUBLISHED_NAME, info.encode()))
             path = _state_dir() / f"{run}-{os.getpid()}.json"
-            launcher = LauncherRef(socket.gethostname(), os.getpid(), memfd)
+            launcher = LauncherRef(socket.gethostname(), published)
             write_atomic(path, json.dumps(asdict(launcher)).encode())
             stack.callback(_remove, path)
         yield
@@ -87,8 +73,9 @@ def find_local_run(name: str | None) -> LocalRun:
             try:
                 launcher = LauncherRef(**json.loads(path.read_text()))
                 if launcher.host == socket.gethostname():  # the home directory may be shared
-                    found.append(launcher.read())
-            except PermissionError:
+                    content = read_published(PUBLISHED_NAME, launcher.path)
+                    found.append(LocalRun(**json.loads(content)))
+            except (PermissionError, TimeoutError):  # the launcher may be alive
                 continue
             except (OSError, ValueError, TypeError):
                 _remove(path)

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import fcntl
 import mmap
 import os
 import resource
@@ -24,27 +23,16 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base import Floats, aligned
+from paramserver_kernels.operating_system import (
+    HAS_MEMFD,
+    allocate_pages,
+    create_memfd,
+    free_pages,
+    physical_memory,
+)
 
-HAS_MEMFD = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
-"""False on systems other than Linux, and in Python builds for old Linux versions."""
-SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMFD else 0
 MIN_SHARED_SIZE = 1 << 15
 """The size, in elements, of the smallest array that is allocated in the arena (128 KiB)."""
-
-
-def create_memfd(name: str, size: int) -> tuple[int, mmap.mmap]:
-    """Return the descriptor and the mapping of a new file in memory, or raise OSError.
-
-    The file is sealed, so that nobody can shrink it while another process is reading.
-    """
-    descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    try:
-        os.ftruncate(descriptor, size)
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, SEALS)
-        return descriptor, mmap.mmap(descriptor, size)
-    except BaseException:
-        os.close(descriptor)
-        raise
 
 
 class Arena:
@@ -70,15 +58,14 @@ class Arena:
 
     def _allocate(self, size: int) -> Floats:
         if self.descriptor < 0:
-            capacity = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
-            self.descriptor, self._memory = create_memfd("arena", capacity)
+            self.descriptor, self._memory = create_memfd("arena", physical_memory())
             self._address, self._process = _address_of(self._memory), os.getpid()
         length = -(-4 * size // mmap.PAGESIZE) * mmap.PAGESIZE
         unused = self._unused.setdefault(length, [])
         start = unused[-1] if unused else self._end
         # A failure to allocate a page during a write would raise SIGBUS. The seals make this call fail
         # beyond the end of the file.
-        os.posix_fallocate(self.descriptor, start, length)
+        allocate_pages(self.descriptor, start, length)
         if start == self._end:
             self._end += length
         else:
@@ -90,7 +77,7 @@ class Arena:
 
     def _free(self, start: int, length: int) -> None:
         if os.getpid() == self._process:  # a forked child shares the pages, but does not own them
-            self._memory.madvise(mmap.MADV_REMOVE, start, length)
+            free_pages(self._memory, start, length)
             self._unused[length].append(start)
 
     def offsets(self, pieces: Sequence[memoryview]) -> list[int]:

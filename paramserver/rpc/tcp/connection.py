@@ -41,7 +41,6 @@ from paramserver.rpc.requests import (
     from_failure,
     handshake_error,
 )
-from paramserver.rpc.tcp.arena import HAS_MEMFD
 from paramserver.rpc.tcp.frame_stream import FrameStream
 from paramserver.rpc.tcp.liveness import (
     CLIENT_IDLE_TICKS,
@@ -77,6 +76,7 @@ from paramserver.rpc.wire.messages import (
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
 from paramserver.rpc.wire.registry import RequestMessage, decode
+from paramserver_kernels.operating_system import HAS_MEMFD
 
 A = TypeVar("A")
 

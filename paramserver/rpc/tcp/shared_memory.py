@@ -36,7 +36,8 @@ from paramserver.base import POLL_INTERVAL, Floats
 from paramserver.errors import BadMessage
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.requests import EMPTY_BODY, copy_bytes
-from paramserver.rpc.tcp.arena import ARENA, SEALS, create_memfd
+from paramserver.rpc.tcp.arena import ARENA
+from paramserver_kernels.operating_system import allocate_pages, create_memfd, open_memfd
 
 SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
@@ -150,7 +151,7 @@ class ShmWriter:
             if self.descriptor < 0 or ShmWriter.total_allocated + more > MAX_PROCESS_SIZE:
                 return False
             try:
-                os.posix_fallocate(self.descriptor, self._allocated, more)
+                allocate_pages(self.descriptor, self._allocated, more)
             except OSError:
                 return False
             self._allocated = end
@@ -235,16 +236,11 @@ def _map(process: int, descriptor: int, *, is_segment: bool) -> memoryview | Non
 
     A segment is writable, and stays locked for as long as it is mapped. An arena is read-only.
     """
-    with contextlib.suppress(OSError, ValueError):
-        opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
-        try:
-            if fcntl.fcntl(opened, fcntl.F_GET_SEALS) & SEALS == SEALS:
-                if is_segment:
-                    fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                access = mmap.ACCESS_WRITE if is_segment else mmap.ACCESS_READ
-                return memoryview(mmap.mmap(opened, 0, access=access))
-        finally:
-            os.close(opened)
+    with contextlib.suppress(OSError, ValueError), open_memfd(process, descriptor) as opened:
+        if is_segment:
+            fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        access = mmap.ACCESS_WRITE if is_segment else mmap.ACCESS_READ
+        return memoryview(mmap.mmap(opened, 0, access=access))
     return None
 
 

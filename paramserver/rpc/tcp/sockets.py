@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import sys
 from collections.abc import Iterator
 
 from paramserver.config import is_loopback, join_address
+from paramserver_kernels.operating_system import set_receive_low_watermark
 
 UNIX_SEND_BUFFER = 4 << 20
 """Requested send buffer of a Unix socket, in bytes; the kernel may grant less."""
@@ -28,9 +28,8 @@ def tune(transport: asyncio.BaseTransport) -> None:
 def set_low_watermark(transport: asyncio.BaseTransport, size: int) -> None:
     """Ask Linux to report a TCP socket as readable only once ``size`` bytes wait, or it has closed."""
     raw = transport.get_extra_info("socket")
-    if sys.platform == "linux" and raw is not None and raw.family != socket.AF_UNIX:
-        with contextlib.suppress(OSError):  # the socket is closed, or a sandbox lacks the option
-            raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+    if raw is not None and raw.family != socket.AF_UNIX:
+        set_receive_low_watermark(raw, size)
 
 
 def is_unix(transport: asyncio.BaseTransport) -> bool:

@@ -7,7 +7,6 @@ it. This is unambiguous, because no stored weight is ever NaN.
 
 from __future__ import annotations
 
-import contextlib
 import math
 import mmap
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from paramserver.base import Floats
 from paramserver.config import KEY_BYTES, Keys, RowBlock, put_rows
 from paramserver.errors import OutOfMemory
 from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
+from paramserver_kernels.operating_system import prefer_huge_pages
 
 Mask = npt.NDArray[np.bool_]
 
@@ -86,8 +86,7 @@ class _GrowingArray:
 
 def _view(memory: mmap.mmap, dtype: np.dtype[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]:
     if len(memory) >= MIN_HUGE_PAGES_BYTES:
-        with contextlib.suppress(AttributeError, OSError):  # only Linux has them
-            memory.madvise(mmap.MADV_HUGEPAGE)
+        prefer_huge_pages(memory)
     items = len(memory) // dtype.itemsize
     return np.frombuffer(memory, dtype, items - items % math.prod(shape)).reshape(-1, *shape)
 

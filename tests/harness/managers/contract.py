@@ -16,7 +16,7 @@ from typing import Protocol
 import psutil
 import pytest
 
-from paramserver.peer.launch.local_runs import MEMFD_NAME
+from paramserver.peer.launch.local_runs import PUBLISHED_NAME
 from tests.harness.managers.sandbox import Sandbox, wait_for
 from tests.harness.process import ROOT, Running, run
 
@@ -100,7 +100,7 @@ def secret_of(process: psutil.Process) -> str:
     """Return the secret of the run that a process drives."""
     for path in Path(f"/proc/{process.pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
-            if MEMFD_NAME in str(path.readlink()):
+            if PUBLISHED_NAME in str(path.readlink()):
                 return str(json.loads(path.read_bytes())["secret"])
     raise AssertionError("the driver has not registered its run")
 

@@ -15,7 +15,7 @@ if "HOLD_FILE" in os.environ:
 if "cluster.host=127.0.0.1" in sys.argv:
     from unittest import mock
 
-    mock.patch("paramserver.rpc.tcp.same_host.HAS_ABSTRACT_SOCKETS", new=False).start()
+    mock.patch("paramserver.rpc.tcp.same_host.abstract_address", return_value=None).start()
     mock.patch("nodes.builtin.worker.learner.SEGMENT_SIZE", new=256).start()
     number = int(sys.argv[sys.argv.index("--name") + 1].rpartition("-")[2])
     sys.argv[sys.argv.index("cluster.host=127.0.0.1")] = f"cluster.host=127.0.0.{number + 2}"

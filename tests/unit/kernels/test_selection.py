@@ -169,6 +169,16 @@ def test_select_gpus_returns_working_gpus_of_one_kind(
     )
 
 
+@pytest.mark.parametrize("is_linux", [True, False])
+def test_only_linux_needs_an_icd_file_for_a_gpu(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, is_linux: bool
+) -> None:
+    monkeypatch.setattr(selection, "icd_files", list)
+    monkeypatch.setattr(selection, "IS_LINUX", is_linux)
+    machine.devices = [info(0, "Apple M2", "gpu")]
+    assert selection.select_gpus("auto") == ([] if is_linux else machine.devices)
+
+
 @pytest.mark.parametrize(
     ("driver", "numbers"), [("3.0-rc2", (3, 0)), ("10.2.1+x", (10, 2, 1)), ("v7", ()), ("", ())]
 )

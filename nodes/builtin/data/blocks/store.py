@@ -20,6 +20,7 @@ from nodes.errors import DataError
 from paramserver.base import content_hash
 from paramserver.checkpoint import view_tensors
 from paramserver_kernels.device.cache import write_atomic
+from paramserver_kernels.operating_system import read_ahead
 
 MANIFEST_FILE = "manifest.json"
 BLOCK_SUFFIX = ".safetensors"
@@ -188,7 +189,7 @@ class BlockStore:
                 if info.size < MIN_MAPPED_BYTES:
                     small = file.read()
                     return small if checksum(small) == info.checksum else None
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_WILLNEED)
+                read_ahead(file.fileno())
                 content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
         except OSError:
             return None

@@ -6,7 +6,6 @@ The format is fitted once to the training files, and is stored in the model.
 from __future__ import annotations
 
 import math
-import os
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,7 @@ from nodes.builtin.data.pipeline.config import (
 )
 from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.config import Section
+from paramserver_kernels.operating_system import allowed_cores
 
 MAX_THREADS = 8
 """The most threads that decode files. Each thread holds one decoded image at its full size."""
@@ -231,7 +231,7 @@ def decode_all(
     decoding.pillow().init()  # registering the formats is not thread-safe
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="PIL")  # about defects that it works around
-        pool = ThreadPoolExecutor(min(len(os.sched_getaffinity(0)), MAX_THREADS))
+        pool = ThreadPoolExecutor(min(len(allowed_cores()), MAX_THREADS))
         try:
             outcomes = list(enumerate(pool.map(attempt, sources)))
         finally:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -39,6 +38,7 @@ from nodes.run import Progress
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver_kernels.device.cache import write_atomic
+from paramserver_kernels.operating_system import allowed_cores
 
 BLOCK_BYTES = 4 << 20
 """The size of a block, unless a single row is larger."""
@@ -115,7 +115,7 @@ class BlockWriter:
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
             self._directory = stack.enter_context(self._cache.scratch())
-            threads = min(len(os.sched_getaffinity(0)), MAX_THREADS)
+            threads = min(len(allowed_cores()), MAX_THREADS)
             self._threads = stack.enter_context(ThreadPoolExecutor(threads, "write-blocks"))
             self._adder = stack.enter_context(ThreadPoolExecutor(1, "add-rows"))
             self._scatter = Scatter(self._directory, RUN_BYTES)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import secrets
 import threading
@@ -23,6 +22,7 @@ from nodes.errors import DataError
 from nodes.run import REDRAW_INTERVAL, Progress
 from paramserver.base import content_hash, replace_in_echo
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
+from paramserver_kernels.operating_system import sync_to_disk
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")
@@ -115,7 +115,7 @@ class Mirror:
                         "again when it is complete"
                     )
                 file.flush()
-                os.fsync(file.fileno())  # later runs check only the size
+                sync_to_disk(file.fileno())  # later runs check only the size
             (root / item.key).parent.mkdir(parents=True, exist_ok=True)
             partial.replace(root / item.key)
 

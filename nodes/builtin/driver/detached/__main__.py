@@ -51,6 +51,7 @@ from paramserver.training import (
     missing_peers,
     parse,
 )
+from paramserver_kernels.operating_system import volunteer_for_oom_killer
 
 
 class HostedRun:
@@ -164,8 +165,7 @@ def main(job_file: str, lifeline: int) -> int:
     The file holds a `DriverJob`. The process exits if the shard that launched it dies.
     """
     die_with_launcher(lifeline)
-    with contextlib.suppress(OSError):  # if memory runs out, Linux kills this, not the shard
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    volunteer_for_oom_killer()  # instead of the shard
     start_logging(verbose=False)
     job = DriverJob.model_validate_json(Path(job_file).read_bytes())
     info = read_bootstrap_info(lifeline)

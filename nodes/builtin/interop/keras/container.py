@@ -10,6 +10,7 @@ import contextlib
 import io
 import json
 import math
+import resource
 import subprocess
 import sys
 import zipfile
@@ -21,6 +22,7 @@ import numpy as np
 
 from nodes.errors import ModelError
 from paramserver.base import Floats, import_optional, regular_file_size
+from paramserver_kernels.operating_system import limit_memory_growth
 
 MAX_BYTES = 8 << 30
 MAX_EXPANSION, SMALL_BYTES = 20, 16 << 20
@@ -119,15 +121,11 @@ def _budget(file_bytes: int) -> int:
 
 
 def _limit_resources(file_bytes: int) -> None:
-    with contextlib.suppress(ImportError, OSError, ValueError):  # not Linux, or limited already
-        import resource
-
+    with contextlib.suppress(OSError, ValueError):  # limited already
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         seconds = CPU_SECONDS + file_bytes // BYTES_PER_CPU_SECOND
         resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds))
-        used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-        memory = used + 3 * _budget(file_bytes) + (512 << 20)
-        resource.setrlimit(resource.RLIMIT_AS, (memory, memory))
+        limit_memory_growth(3 * _budget(file_bytes) + (512 << 20))
 
 
 def read(path: Path) -> KerasFile:

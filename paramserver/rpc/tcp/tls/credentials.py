@@ -5,18 +5,13 @@ This module also turns TLS failures into errors that tell the user what to fix.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
-import os
 import re
 import ssl
-import tempfile
-from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.base import regular_file_size
+from paramserver.base import pipe_with, regular_file_size
 from paramserver.config import TlsConfig, read_private_file
 from paramserver.errors import AuthenticationFailed, ConfigurationError
 from paramserver.rpc.wire.handshake import Identity, different_secrets, secret_mismatch
@@ -148,28 +143,12 @@ def _derived_contexts(secret: bytes) -> Contexts:
     assert secret, "anyone could derive the authority of an empty secret"
     issued = issue(secret)
     contexts = _new_contexts(issued.certificate)
-    with _private_file(issued.certificate + issued.key) as path:
-        for context in (contexts.client, contexts.server):
-            context.load_cert_chain(path)
-            context.load_verify_locations(cadata=issued.authority)
+    for context in (contexts.client, contexts.server):
+        # The ssl module can load a private key only from a path.
+        with pipe_with(issued.certificate.encode()) as chain, pipe_with(issued.key.encode()) as key:
+            context.load_cert_chain(f"/dev/fd/{chain.fileno()}", f"/dev/fd/{key.fileno()}")
+        context.load_verify_locations(cadata=issued.authority)
     return contexts
-
-
-@contextlib.contextmanager
-def _private_file(text: str) -> Iterator[str]:
-    """Yield the path of a temporary file that contains ``text``, kept in memory if possible.
-
-    The `ssl` module can load a private key only from a file.
-    """
-    with contextlib.ExitStack() as stack:
-        if hasattr(os, "memfd_create"):
-            descriptor = os.memfd_create("paramserver-tls", os.MFD_CLOEXEC)
-            stack.callback(os.close, descriptor)
-            path = f"/proc/self/fd/{descriptor}"
-        else:
-            path = stack.enter_context(tempfile.NamedTemporaryFile()).name
-        Path(path).write_text(text)
-        yield path
 
 
 def _file_versions(tls: TlsConfig) -> object:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.base.files import open_file, regular_file_size
+from paramserver.base.files import open_file, pipe_with, regular_file_size
 
 
 def test_a_regular_file_is_read_and_a_link_followed(tmp_path: Path) -> None:
@@ -43,3 +43,10 @@ def test_pseudo_files_of_size_zero_are_rejected(tmp_path: Path) -> None:
     for name in ("/proc/self/environ", "/proc/cpuinfo", "/proc/self/mem"):
         with pytest.raises(OSError, match=r"may never end|Input/output error"):
             open_file(Path(name))
+
+
+def test_a_pipe_delivers_all_of_its_content_or_none() -> None:
+    with pipe_with(b"a secret") as pipe:
+        assert pipe.read() == b"a secret"
+    with pytest.raises(OSError, match="do not fit"):
+        pipe_with(bytes(8 << 20))

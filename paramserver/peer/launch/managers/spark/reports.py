@@ -15,6 +15,7 @@ import socket
 from dataclasses import dataclass, field
 
 from paramserver.peer.launch.launcher import MAX_LOG_BYTES, PeerStatus
+from paramserver_kernels.operating_system import keep_alive
 
 OUTPUT_BYTES = 8 << 10
 """Maximum bytes of a peer's output in one line."""
@@ -24,17 +25,9 @@ MAX_READS = 16
 """The most reads per connection in one poll, so that a poll ends however much a task sends."""
 MAX_STRANGERS = 256
 """Maximum connections that have not sent a valid token yet; the oldest are closed."""
-KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 10}
+KEEPALIVE = {"idle": 10, "interval": 5, "probes": 10}
 """TCP keepalive settings that detect within a minute that the other machine is gone."""
 LOST = "its executor or task ended"
-
-
-def keep_alive(connection: socket.socket) -> None:
-    """Make an idle connection fail when the other machine stops responding."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in KEEPALIVE.items():
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def send(connection: socket.socket, *message: str | int) -> None:
@@ -106,7 +99,7 @@ class ReportServer:
                 accepted, _ = self._listener.accept()
                 self._connections.append(_Connection(accepted))
                 accepted.setblocking(False)
-                keep_alive(accepted)
+                keep_alive(accepted, **KEEPALIVE)
         for connection in list(self._connections):
             try:
                 self._read(connection)

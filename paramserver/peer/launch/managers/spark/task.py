@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import json
+import os
 import select
 import signal
 import socket
@@ -16,7 +17,8 @@ from pathlib import Path
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import POLL_INTERVAL, Child, gpu_environment, stop_children
 from paramserver.peer.launch.launcher import PeerCommand
-from paramserver.peer.launch.managers.spark.reports import OUTPUT_BYTES, keep_alive, send
+from paramserver.peer.launch.managers.spark.reports import KEEPALIVE, OUTPUT_BYTES, send
+from paramserver_kernels.operating_system import keep_alive
 
 LAUNCHER_TIMEOUT = 60.0
 """Seconds to wait for the launcher to accept the connection, or a line."""
@@ -60,11 +62,11 @@ def run_in_foreground(request: bytes, gpus: Collection[str]) -> None:
         ) from None
     # The log has no name, so nothing remains of it when Spark kills this process.
     with connection, tempfile.TemporaryFile(buffering=0) as log, contextlib.ExitStack() as stack:
-        keep_alive(connection)
+        keep_alive(connection, **KEEPALIVE)
         send(connection, "hello", token, socket.gethostname())
         if not connection.recv(1):  # this is a retry, and the launcher has replaced the request
             return
-        child = Child(command, Path(f"/proc/self/fd/{log.fileno()}"))
+        child = Child(command, Path(f"/dev/fd/{log.fileno()}"))
         stack.callback(stop_children, [child])
         # Python workers get SIGHUP when their executor shuts down: let the peer drain.
         for number in (signal.SIGHUP, signal.SIGTERM):
@@ -72,12 +74,14 @@ def run_in_foreground(request: bytes, gpus: Collection[str]) -> None:
             stack.callback(signal.signal, number, before)
         child.send_bootstrap(bootstrap.encode())
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        closed = select.poll()
+        closed, offset = select.poll(), 0
         closed.register(connection, select.POLLIN)
         with contextlib.suppress(OSError):  # the launcher is gone
             while not closed.poll(1000 * POLL_INTERVAL):
                 code = child.process.poll()
-                while output := log.read(OUTPUT_BYTES):
+                # On macOS, the child shares the file's position, so reading must not move it.
+                while output := os.pread(log.fileno(), OUTPUT_BYTES, offset):
+                    offset += len(output)
                     send(connection, "output", decoder.decode(output))
                 if code is not None:
                     send(connection, "exit", code)

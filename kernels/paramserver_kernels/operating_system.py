@@ -1,0 +1,373 @@
+"""Everything that is specific to Linux, and what other POSIX systems, such as macOS, do instead.
+
+No other module may use what only Linux has; `tests/unit/test_architecture.py` checks that. This module
+is in the lowest package because all three packages need it, and it imports only the standard library.
+Its fallbacks are tested on Linux, with those features hidden. They have not been run on macOS.
+"""
+
+import contextlib
+import ctypes
+import fcntl
+import mmap
+import os
+import resource
+import signal
+import socket
+import socketserver
+import struct
+import sys
+import threading
+import time
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+IS_LINUX = sys.platform == "linux"
+
+
+def _read(path: str | Path) -> str:
+    """Return the text of one of the kernel's files, or "" if this system lacks it."""
+    try:
+        return Path(path).read_text(encoding="utf-8", errors="surrogateescape")
+    except OSError:
+        return ""
+
+
+# Processors
+
+
+def allowed_cores() -> set[int]:
+    """Return the cores on which the calling thread may run: all of them, except on Linux."""
+    if hasattr(os, "sched_getaffinity"):
+        return os.sched_getaffinity(0)
+    return set(range(os.cpu_count() or 1))
+
+
+def pin(task: int, cores: Collection[int]) -> None:
+    """Limit a process or a native thread (0: the calling one) to some cores, if that is possible."""
+    if hasattr(os, "sched_setaffinity"):
+        with contextlib.suppress(OSError):  # the task has exited, or pinning is not permitted
+            os.sched_setaffinity(task, cores)
+
+
+def thread_ids() -> set[int]:
+    """Return the native IDs of this process's threads; only Linux lists them."""
+    return {int(path.name) for path in Path("/proc/self/task").glob("*")}
+
+
+def lower_thread_priority(niceness: int) -> None:
+    """Raise the calling thread's nice value on Linux. Elsewhere, it belongs to the whole process."""
+    if IS_LINUX:
+        thread = threading.get_native_id()
+        with contextlib.suppress(OSError):
+            current = os.getpriority(os.PRIO_PROCESS, thread)
+            os.setpriority(os.PRIO_PROCESS, thread, current + niceness)
+
+
+def cpu_flags() -> set[str]:
+    """Return the x86 features that all CPUs have and that Linux has enabled; elsewhere none."""
+    lines = {line for line in _read("/proc/cpuinfo").splitlines() if line.startswith("flags")}
+    flags = [set(line.partition(":")[2].split()) for line in lines]
+    return set.intersection(*flags) if flags else set()
+
+
+def gpu_counts() -> dict[str, int]:
+    """Return the numbers of "amd", "nvidia" and "intel" GPUs that Linux's drivers list."""
+
+    def values(pattern: str) -> list[str]:
+        return [text for file in Path("/sys/class").glob(pattern) if (text := _read(file).strip())]
+
+    return {
+        # To ROCm, a CPU is a node with the ID 0.
+        "amd": sum(gpu != "0" for gpu in values("kfd/kfd/topology/nodes/*/gpu_id")),
+        "nvidia": len(list(Path("/dev").glob("nvidia[0-9]*"))),
+        "intel": values("drm/renderD*/device/vendor").count("0x8086"),
+    }
+
+
+# Processes
+
+PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
+PARENT_POLL_INTERVAL = 0.2
+"""Seconds between a process's checks of its parent, on systems without a parent-death signal."""
+
+
+def die_with_parent() -> None:
+    """Have this process killed when its parent exits.
+
+    Linux kills it, even while it is stopped, as soon as the *thread* that created it exits. Elsewhere a
+    thread watches the parent process, so a stopped process dies only when it continues.
+    """
+    if IS_LINUX:
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+        return
+
+    def watch(parent: int) -> None:
+        while os.getppid() == parent:
+            time.sleep(PARENT_POLL_INTERVAL)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    threading.Thread(target=watch, args=[os.getppid()], name="parent", daemon=True).start()
+
+
+def kill_group(group: int) -> None:
+    """Kill the processes of a process group, if any are left."""
+    # macOS reports a group that has only zombies as one that we may not signal.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(group, signal.SIGKILL)
+
+
+def child_processes() -> set[int]:
+    """Return the IDs of this process's children."""
+    if not IS_LINUX:
+        import psutil  # a dependency only on other systems
+
+        return {child.pid for child in psutil.Process().children()}
+    parent = [str(os.getpid())]
+    return {
+        int(file.parent.name)
+        for file in Path("/proc").glob("[0-9]*/stat")
+        if _read(file).rpartition(")")[2].split()[1:2] == parent
+    }
+
+
+def mapped_files() -> Iterator[tuple[range, Path]]:
+    """Yield the addresses and the path of each file that this process maps; only Linux lists them."""
+    for line in _read("/proc/self/maps").splitlines():
+        bounds, *_, path = line.split(maxsplit=5)
+        if path.startswith("/"):
+            yield range(*(int(bound, 16) for bound in bounds.split("-"))), Path(path)
+
+
+# Memory
+
+CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+"""The files that hold a container's memory limit in cgroup v2 and in cgroup v1."""
+MAP_UNRESERVED = getattr(mmap, "MAP_NORESERVE", 0x4000) if IS_LINUX else 0
+"""The flag without which Linux refuses a copy-on-write mapping that exceeds its memory.
+
+Python 3.13 names it.
+"""
+
+
+def physical_memory() -> int:
+    """Return the machine's memory in bytes."""
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def memory_limit() -> int:
+    """Return the memory in bytes of the machine, or that of this process's container if it is less."""
+    limits = [_read(path).strip() for path in CGROUP_LIMITS]  # absent, "max" or a number
+    return min([physical_memory(), *(int(limit) for limit in limits if limit.isdecimal())])
+
+
+def limit_memory_growth(size: int) -> None:
+    """Let this process's address space grow by at most ``size`` bytes. macOS enforces no such limit.
+
+    Raises:
+        ValueError: A lower limit is in force.
+    """
+    if pages := _read("/proc/self/statm").split():
+        limit = int(pages[0]) * mmap.PAGESIZE + size
+        resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
+
+
+def volunteer_for_oom_killer() -> None:
+    """Ask Linux to kill this process before others if the memory runs out."""
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+
+
+def prefer_huge_pages(memory: mmap.mmap) -> None:
+    """Ask for transparent huge pages, which only Linux has."""
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        with contextlib.suppress(OSError):
+            memory.madvise(mmap.MADV_HUGEPAGE)
+
+
+# Shared memory. Call these functions only if `HAS_MEMFD` is true.
+
+HAS_MEMFD = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
+"""False on systems other than Linux, and in Python builds for old Linux versions."""
+SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMFD else 0
+
+
+def create_memfd(name: str, size: int) -> tuple[int, mmap.mmap]:
+    """Return the descriptor and the mapping of a new file in memory, or raise OSError.
+
+    The file is sealed, so that nobody can shrink it while another process is reading.
+    """
+    descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        os.ftruncate(descriptor, size)
+        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, SEALS)
+        return descriptor, mmap.mmap(descriptor, size)
+    except BaseException:
+        os.close(descriptor)
+        raise
+
+
+@contextlib.contextmanager
+def open_memfd(process: int, descriptor: int) -> Iterator[int]:
+    """Yield a descriptor of our own for a file that another process got from `create_memfd`.
+
+    Raises:
+        OSError: The file cannot be opened.
+        ValueError: It is not sealed.
+    """
+    opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
+    try:
+        if fcntl.fcntl(opened, fcntl.F_GET_SEALS) & SEALS != SEALS:
+            raise ValueError(f"file {descriptor} of process {process} is not sealed")
+        yield opened
+    finally:
+        os.close(opened)
+
+
+def allocate_pages(descriptor: int, start: int, length: int) -> None:
+    """Allocate the memory for a range of a memfd's bytes, or raise OSError."""
+    os.posix_fallocate(descriptor, start, length)
+
+
+def free_pages(memory: mmap.mmap, start: int, length: int) -> None:
+    """Give the memory of a range of a mapped memfd's bytes back to the system."""
+    memory.madvise(mmap.MADV_REMOVE, start, length)
+
+
+# Files
+
+
+def read_ahead(descriptor: int) -> None:
+    """Ask Linux to start reading a whole file into the page cache."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_WILLNEED)
+
+
+def sync_to_disk(descriptor: int) -> None:
+    """Make a file or a directory survive a power failure, or raise OSError."""
+    os.fsync(descriptor)
+    # Unlike Linux, macOS leaves the data in the drive's cache, from which it is written in any order.
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        with contextlib.suppress(OSError):  # network file systems lack the command
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+
+
+SOCKET_DIRECTORY = "/tmp"
+"""Where `publish` puts its sockets. TMPDIR could exceed macOS's limit of 104 bytes for their paths."""
+READ_TIMEOUT = 5.0
+"""Seconds that `read_published` waits for a socket."""
+
+
+@contextlib.contextmanager
+def publish(name: str, content: bytes) -> Iterator[str]:
+    """Offer ``content`` to this user's processes, and yield the path to pass to `read_published`.
+
+    The content never reaches a disk, and disappears with this process. On Linux, it is in a memfd,
+    which only the same user and root may open. Elsewhere a thread serves it on a private Unix socket.
+    """
+    if hasattr(os, "memfd_create"):
+        with open(os.memfd_create(name), "wb", buffering=0) as file:
+            file.write(content)
+            yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
+        return
+    path = f"{SOCKET_DIRECTORY}/{name}-{os.urandom(8).hex()}"
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with contextlib.suppress(OSError):  # the reader has given up
+                self.request.sendall(content)
+
+    with contextlib.ExitStack() as stack:
+        server = socketserver.UnixStreamServer(path, Handler, bind_and_activate=False)
+        stack.enter_context(server).server_bind()
+        stack.callback(Path(path).unlink, missing_ok=True)
+        os.chmod(path, 0o600)  # nobody can connect before the socket listens
+        server.request_queue_size = socket.SOMAXCONN
+        server.server_activate()
+        threading.Thread(target=server.serve_forever, args=[0.1], name=name, daemon=True).start()
+        stack.callback(server.shutdown)
+        yield path
+
+
+def read_published(name: str, path: str) -> bytes:
+    """Return what a process offers with `publish`.
+
+    Raises:
+        PermissionError: The process belongs to another user.
+        TimeoutError: It is stopped.
+        OSError: It has exited.
+    """
+    if path.startswith("/proc/"):
+        if not os.readlink(path).startswith(f"/memfd:{name}"):  # another process has got its ID
+            raise FileNotFoundError(f"{path} is not {name}")
+        return Path(path).read_bytes()
+    status = os.lstat(path)
+    if status.st_uid != os.geteuid():  # anybody can take the name once it is free
+        raise PermissionError(f"{path} belongs to user {status.st_uid}")
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(READ_TIMEOUT)
+        try:
+            connection.connect(path)
+        except ConnectionRefusedError:  # a killed process has left its socket behind
+            if Path(path).is_socket():
+                os.unlink(path)
+            raise
+        with connection.makefile("rb") as reply:
+            return reply.read()
+
+
+# Sockets
+
+MAX_ABSTRACT_NAME_LENGTH = 107
+"""The longest address of a Unix socket on Linux, in bytes."""
+KEEPALIVE_OPTIONS = (
+    "TCP_KEEPIDLE" if IS_LINUX else "TCP_KEEPALIVE",
+    "TCP_KEEPINTVL",
+    "TCP_KEEPCNT",
+)
+"""The names of TCP's options for the idle time, and for the interval and the number of the probes."""
+
+
+def abstract_address(name: str) -> bytes | None:
+    """Return the address of a Unix socket in Linux's abstract namespace, or None if it has none."""
+    address = b"\0" + name.encode()
+    return address if IS_LINUX and len(address) <= MAX_ABSTRACT_NAME_LENGTH else None
+
+
+def peer_credentials(connected: socket.socket) -> tuple[int, int]:
+    """Return the process ID and the user ID of the other end of an abstract socket.
+
+    The process ID is 0 if that end is in another PID namespace.
+    """
+    credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    process, user, _ = struct.unpack("3i", credentials)
+    return process, user
+
+
+def bindable_interfaces() -> list[str]:
+    """Return the names that `bind_to_interface` accepts, which are none except on Linux."""
+    with contextlib.suppress(OSError):  # a sandbox may forbid the listing
+        return [name for _, name in socket.if_nameindex() if IS_LINUX]
+    return []
+
+
+def bind_to_interface(sock: socket.socket, interface: str) -> None:
+    """Make a socket use only one network interface, or raise OSError."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+
+
+def set_receive_low_watermark(sock: socket.socket, size: int) -> None:
+    """Ask Linux to report a TCP socket as readable only once ``size`` bytes wait, or it has closed."""
+    if IS_LINUX:
+        with contextlib.suppress(OSError):  # the socket is closed, or a sandbox lacks the option
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+
+
+def keep_alive(connection: socket.socket, idle: int, interval: int, probes: int) -> None:
+    """Make a TCP connection fail after ``idle`` silent seconds and ``probes`` unanswered probes.
+
+    The probes are ``interval`` seconds apart.
+    """
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in zip(KEEPALIVE_OPTIONS, (idle, interval, probes), strict=True):
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
