@@ -3,8 +3,11 @@
 #
 # Sourcing this file sets `root` (the checkout) and `venv`, and handles --help. Messages go to
 # stderr. Exit code 3 means that a prerequisite is missing; the message says how to install it.
+#
+# What scripts/run uses of this file must also work on macOS, with bash 3.2 and the BSD tools. That
+# bash has no mapfile and no associative arrays, and under `set -u` it cannot expand an empty array.
 
-root=$(dirname -- "$(dirname -- "$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")")")
+root=$(CDPATH='' cd -P -- "$(dirname -- "${BASH_SOURCE[0]}")/../.." && pwd)
 venv="$root/.venv"
 
 # The help text is the comment at the top of the calling script.
@@ -81,18 +84,29 @@ create_venv() {
   "$python" -I -m venv --clear "$venv" >&2 || die "$python could not create $venv"
 }
 
-# Print a hash of the inputs of an installation. Only the packaging tables of pyproject.toml count,
-# so that editing a lint rule needs no network. The path counts because a venv cannot be moved.
+# Print a checksum of the inputs of an installation. Only the packaging tables of pyproject.toml
+# count, so that editing a lint rule needs no network. The path counts because a venv cannot be moved.
 fingerprint() {
   {
     awk '/^\[/ { keep = /^\[(build-system|project|tool\.hatch)/ } keep' "$root/pyproject.toml"
     cat "$root/constraints.txt" - <<<"$root"
-  } | sha256sum
+  } | cksum
 }
 
 is_installed() {
   local stamp="$venv/.installed-$1"
   [[ -r $stamp && -x $venv/bin/python && ! -e $venv/.installing && $(<"$stamp") == "$(fingerprint)" ]]
+}
+
+# Lock the file of descriptor $1 until it is closed, or fail after $2 seconds.
+lock_descriptor() {
+  local python
+  if command -v flock >/dev/null; then
+    flock --timeout "$2" "$1"
+  else
+    python=$(find_python sys) || die 'Python 3.11 or newer is required'
+    "$python" -I -c "import fcntl, signal; signal.alarm($2); fcntl.flock($1, fcntl.LOCK_EX)"
+  fi
 }
 
 # Install the project in editable mode into .venv, at the versions in constraints.txt, unless that
@@ -103,7 +117,7 @@ ensure_environment() {
   [[ -w $root && -w $root/pyproject.toml ]] || die "cannot write to $root: use your own clone"
   # Serialize concurrent setups. NFS requires a lock file to be open for writing.
   exec 9<>"$root/pyproject.toml"
-  flock --timeout 1800 9 || die "another setup of $venv did not finish within 30 minutes"
+  lock_descriptor 9 1800 || die "another setup of $venv did not finish within 30 minutes"
   if ! is_installed "$extras"; then
     log "installing $target into $venv"
     # Start over if the environment is missing, broken or moved, or if pip was interrupted.
@@ -128,11 +142,11 @@ ensure_environment() {
   exec 9>&-
 }
 
-# Print the missing packages that PoCL, the OpenCL CPU driver that pip installs on x86-64, needs to
-# link kernels.
+# Print the missing packages that PoCL, the OpenCL CPU driver that pip installs on Linux for x86-64,
+# needs to link kernels.
 missing_linker_packages() {
   local version
-  [[ $HOSTTYPE == x86_64 ]] || return 0
+  [[ $OSTYPE == linux* && $HOSTTYPE == x86_64 ]] || return 0
   command -v ld >/dev/null || echo binutils
   compgen -G '/usr/lib*/libc.so' >/dev/null || compgen -G '/usr/lib/*/libc.so' >/dev/null ||
     echo libc6-dev
@@ -155,8 +169,9 @@ probe_device() {
 # Make sure that an OpenCL device works. If that is not possible, fall back to the NumPy engine.
 ensure_device() {
   local missing
-  mapfile -t missing < <(missing_linker_packages)
-  if ((${#missing[@]} == 0)) || apt_install "${missing[@]}"; then
+  missing=$(missing_linker_packages)
+  # shellcheck disable=SC2086 # one package per word
+  if [[ -z $missing ]] || apt_install $missing; then
     [[ -e $venv/.device-works ]] || probe_device || { apt_install pocl-opencl-icd && probe_device; } &&
       return
   elif probe_device; then

@@ -5,6 +5,7 @@ import platform
 import re
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +18,7 @@ IS_ROOT = os.geteuid() == 0
 SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
 EVERYWHERE = "<tests><scripts/benchmarks/tests>"
 TOOLS = (
-    "awk bash cat chmod cp dirname env find flock grep head mkdir mktemp mv readlink rm sha256sum "
+    "awk bash cat chmod cksum cp dirname env find flock grep head mkdir mktemp mv readlink rm "
     "tail touch"
 )
 
@@ -37,6 +38,7 @@ case "$*" in
   echo probe >>"$RECORD.probes"
   [[ -z ${NO_DEVICE:-} ]] || grep -q pocl-opencl-icd "$RECORD" || { echo 'build failed' && exit 3; }
   ;;
+*fcntl*) exec "$REAL_PYTHON" "$@" ;;
 -m*) exec "$TOOL" "$@" ;;
 esac
 """
@@ -180,6 +182,36 @@ def test_concurrent_setups_install_once(checkout: Checkout) -> None:
             _, err = process.communicate(timeout=30)
         assert process.returncode == 0, err
     assert checkout.record == ["venv", f"pip {checkout.root}"]
+
+
+def test_run_needs_nothing_that_macos_lacks(checkout: Checkout) -> None:
+    for name in ("apt-get", "flock", "ld", "readlink"):
+        (checkout.base / "bin" / name).unlink()
+    readlink = f'[[ $1 == -- ]] && exec {shutil.which("readlink")} "$@"'
+    checkout.add_executable("bin/readlink", readlink)
+    checkout.add_executable("macos", "OSTYPE=darwin23; enable -n mapfile readarray 2>/dev/null")
+    (checkout.base / "bin/link").symlink_to("../a check out/scripts/run")
+    (link := checkout.base / "link").symlink_to(checkout.base / "bin/link")
+    variables = {"BASH_ENV": str(checkout.base / "macos"), "REAL_PYTHON": sys.executable}
+    for process in [checkout.start(str(link), "mnist", **variables) for _ in range(4)]:
+        with process:
+            out, err = process.communicate(timeout=30)
+        assert (process.returncode, "missing" in err) == (0, False), err
+        assert "<train><mnist>" in out
+    assert checkout.record == ["venv", f"pip {checkout.root}"]
+
+
+@pytest.mark.parametrize("name", ["run", "zookeeper", "lib/environment.sh"])
+def test_run_uses_nothing_that_bash_3_lacks(name: str) -> None:
+    newer = (
+        r"\b(?:coproc|wait -n)\b",
+        r"\b(?:declare|local) -\w*[Agnlu]",
+        r"\$\{\w+(?:[,^]|@\w|\[-)",  # case conversion, transformations and negative indices
+        r"&>>|\|&|;&|\[\[ -v |exec \{",
+        r"\bsed\b|\bstat\b|readlink -f",  # BSD's have other options
+    )
+    code = re.sub(r"(?m)^ *#.*", "", (ROOT / "scripts" / name).read_text())
+    assert re.findall("|".join(newer), code) == []
 
 
 def test_interrupted_setup_starts_over(checkout: Checkout) -> None:
