@@ -25,6 +25,10 @@ SEPARATE_HOSTS = {
     "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/harness/separate_hosts"), str(ROOT)])
 }
 """Environment in which each peer of a local run counts as a host. It works with a `Hold`."""
+WITHOUT_LINUX = {
+    "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/harness/without_linux"), str(ROOT)])
+}
+"""Environment that hides what macOS lacks from a command and its children. It works with a `Hold`."""
 CHOSEN_PEERS = {"PARAMSERVER_CLUSTER__MIN_AUTO_PEERS": ""}
 """Environment in which a run chooses its peers as a user's does, instead of taking at least two."""
 
@@ -148,6 +152,12 @@ def peers_of(pid: int) -> dict[str, int]:
         for child, words in children_of(pid).items()
         if "--name" in words
     }
+
+
+def uses_memfd(pid: int) -> bool:
+    """Return True if a process has a memfd open, as peers do unless they run `WITHOUT_LINUX`."""
+    targets = map(os.path.realpath, Path(f"/proc/{pid}/fd").iterdir())
+    return any(target.startswith("/memfd:") for target in targets)
 
 
 def signal_all(pids: Iterable[int], number: signal.Signals) -> None:

@@ -1,15 +1,20 @@
-"""The rules of the architecture that lazy imports hide from the import contracts."""
+"""The rules of the architecture that the import contracts cannot see."""
 
 from __future__ import annotations
 
+import ast
 import importlib
+import re
 import subprocess
 import sys
+from collections.abc import Iterator
 
 import pytest
 
 from paramserver.base.exports import exported_names
 from paramserver.base.package_names import INSTALL_ROOT
+from tests.harness.linux_names import MODULES, linux_names
+from tests.harness.process import ROOT
 
 SANS_IO = (
     "paramserver.errors",
@@ -93,3 +98,67 @@ def test_public_names_resolve_and_no_module_hides_them(name: str) -> None:
         defined = getattr(importlib.import_module(module), public)
         assert getattr(package, public) is defined, public
     assert not hasattr(package, "no_such_name")
+
+
+SYSTEM_SPECIFIC = {f"{module}.{name}" for module in MODULES for name in linux_names(module)} | {
+    "sys.platform",
+    "os.fsync",  # on macOS, it leaves the data in the drive's cache
+}
+LINUX_STRING = re.compile(r"/(proc|sys|dev/shm)(/|$)|\x00\w")
+"""Matches a path that only Linux has, or the address of an abstract socket."""
+SUSPECT_WORDS = {name.partition(".")[2] for name in SYSTEM_SPECIFIC} | {"prctl", "proc", "shm"}
+
+
+def system_specific_uses(source: str) -> Iterator[str]:
+    """Yield the names and strings in a module that belong into `operating_system`."""
+    if SUSPECT_WORDS.isdisjoint(re.findall(r"\w+", source)) and not re.search(
+        r"/sys|\\x?0", source
+    ):
+        return  # parsing all modules would take seconds
+    for node in ast.walk(ast.parse(source)):
+        names = []
+        match node:
+            case ast.Attribute(attr="prctl"):
+                yield "prctl"
+            case ast.Attribute(ast.Name(module), name):
+                names = [f"{module}.{name}"]
+            case ast.Call(
+                ast.Name("getattr" | "hasattr"), [ast.Name(module), ast.Constant(name), *_]
+            ):
+                names = [f"{module}.{name}"]
+            case ast.ImportFrom(module, aliases):
+                names = [f"{module}.{alias.name}" for alias in aliases]
+            case ast.Constant(str() | bytes() as value):
+                if LINUX_STRING.match(
+                    value.decode("latin-1") if isinstance(value, bytes) else value
+                ):
+                    yield repr(value)
+        yield from SYSTEM_SPECIFIC.intersection(names)
+
+
+def test_only_one_module_is_specific_to_linux() -> None:
+    uses = {
+        str(path.relative_to(ROOT)): found
+        for package in ("kernels", "paramserver", "nodes")
+        for path in (ROOT / package).rglob("*.py")
+        if (found := list(system_specific_uses(path.read_text())))
+    }
+    assert uses.pop("kernels/paramserver_kernels/operating_system.py")
+    assert uses == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "os.sched_getaffinity(0)",
+        "from os import memfd_create",
+        "getattr(socket, 'SO_PEERCRED', 0)",
+        "memory.madvise(mmap.MADV_HUGEPAGE)",
+        "open(f'/proc/{pid}/stat')",
+        r"sock.bind(b'\0name')",
+        "ctypes.CDLL(None).prctl(1, 9)",
+        "sys.platform == 'linux'",
+    ],
+)
+def test_a_use_of_linux_is_found(source: str) -> None:
+    assert len(list(system_specific_uses(source))) == 1

@@ -3,7 +3,9 @@
 `test_torch_loops` compares the results of one process with those of plain PyTorch.
 """
 
+import os
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,8 @@ import torch
 from safetensors.torch import load_file
 
 import paramserver.torch
-from tests.harness.process import ROOT, run
+from tests.harness.gate import Gate
+from tests.harness.process import ROOT, WITHOUT_LINUX, Running, children_of, run, uses_memfd
 from tests.harness.scripts import PATIENCE, THREADS, new_script, train, train_with_faults
 from tests.integration.frameworks import torch_patterns
 from tests.integration.frameworks.torch_patterns import PATTERNS, SET_UP, execute
@@ -77,6 +80,23 @@ def test_kills_a_join_in_mid_epoch_and_a_resume_change_no_bit(tmp_path: Path) ->
     torch.testing.assert_close(results(tmp_path, "noisy_resampling"), [expected], rtol=0, atol=0)
     exported = load_file(tmp_path / "disturbed/model.safetensors")
     torch.testing.assert_close(exported, expected[0], rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("no_orphans")
+def test_a_kill_changes_no_bit_without_what_macos_lacks(tmp_path: Path) -> None:
+    gate = Gate(tmp_path / "gate", 4)
+    command = ("run", "--json", *THREADS, "--peers", "2", str(SCRIPT), "loader_process")
+    with Running("paramserver", *command, cwd=tmp_path, **WITHOUT_LINUX, **gate.env) as running:
+        running.wait_until(lambda: len(gate.arrived()) == 2, PATIENCE)
+        assert not any(map(uses_memfd, [running.process.pid, *running.children().values()]))
+        victim = gate.arrived()[0]
+        assert any("--multiprocessing-fork" in words for words in children_of(victim).values())
+        os.kill(victim, signal.SIGKILL)
+        gate.move(100)
+        code, result = running.finish(PATIENCE)
+    assert (code, result["steps"], result["restarts"]) == (0, 20, 0), running.stderr
+    found = results(tmp_path, "loader_process")
+    torch.testing.assert_close(found[0], alone("loader_process"), rtol=0, atol=0)
 
 
 @pytest.mark.usefixtures("no_orphans")

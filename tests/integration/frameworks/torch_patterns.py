@@ -849,11 +849,30 @@ def drift(prepare: Any) -> Any:
             model["w"].data.fill_(os.getpid())
 
 
+def loader_process(prepare: Any) -> Any:
+    """Take 20 steps on batches that another process loads."""
+    data = DataLoader(
+        models.labeled(6, examples=160).dataset, 16, True, num_workers=1, persistent_workers=True
+    )
+    model = mlp()
+    optimizer = SGD(model.parameters(), 0.1)
+    run = prepare(model, optimizer)
+    for _ in run.epochs(2):
+        for batch in run.steps(data):
+            gate(run.step)
+            optimizer.zero_grad()
+            for x, y in batch:
+                run.backward(cross_entropy(model(x), y))
+            optimizer.step()
+    return model.state_dict()
+
+
 OTHERS: dict[str, Pattern] = {
     "compiled": compiled,
     "noisy_resampling": partial(resampling, noisy=True),
     "faulty_hardware": faulty_hardware,
     "drift": drift,
+    "loader_process": loader_process,
 }
 
 if __name__ == "__main__":

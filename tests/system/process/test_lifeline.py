@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.harness.process import ROOT, Running, environment, wait_for_exit
+from tests.harness.process import ROOT, WITHOUT_LINUX, Running, environment, wait_for_exit
 
 CHILD = """
 import os, sys, time
@@ -28,6 +28,17 @@ def test_stopped_child_exits_when_launcher_is_killed(tmp_path: Path) -> None:
         assert launcher.process.stdout is not None
         child = int(launcher.process.stdout.readline())
         os.kill(child, signal.SIGSTOP)
+        launcher.signal(signal.SIGKILL)
+        launcher.process.wait()
+        assert wait_for_exit([child], 30.0) == []
+
+
+def test_hung_child_exits_without_a_parent_death_signal(tmp_path: Path) -> None:
+    (tmp_path / "launcher.py").write_text(LAUNCHER)
+    path = f"{WITHOUT_LINUX['PYTHONPATH']}:{tmp_path}"
+    with Running("launcher", cwd=tmp_path, PYTHONPATH=path) as launcher:
+        assert launcher.process.stdout is not None
+        child = int(launcher.process.stdout.readline())
         launcher.signal(signal.SIGKILL)
         launcher.process.wait()
         assert wait_for_exit([child], 30.0) == []

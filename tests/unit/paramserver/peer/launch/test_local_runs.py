@@ -1,14 +1,16 @@
 """Discovery of local runs by the same user's other commands."""
 
+import json
 import os
 import signal
+import stat
 from pathlib import Path
 
 import pytest
 
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.launch.local_runs import find_local_run, register_local_run
-from tests.harness.process import ROOT, Running
+from tests.harness.process import ROOT, WITHOUT_LINUX, Running, uses_memfd
 
 
 @pytest.fixture(autouse=True)
@@ -41,21 +43,28 @@ with register_local_run("one", "cluster", "127.0.0.1:1", b"a secret"):
 """
 
 
-def test_secret_is_not_on_disk_and_disappears_with_the_launcher(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_linux", [True, False])
+def test_secret_is_not_on_disk_and_disappears_with_the_launcher(
+    tmp_path: Path, is_linux: bool
+) -> None:
     module = tmp_path / "module"
     module.mkdir()
     (module / "launcher.py").write_text(LAUNCHER)
-    path = f"{ROOT}:{module}"
+    path = f"{ROOT if is_linux else WITHOUT_LINUX['PYTHONPATH']}:{module}"
     with Running("launcher", cwd=tmp_path, PYTHONPATH=path) as launcher:
         launcher.wait_until(lambda: any(tmp_path.rglob("*.json")))
         assert find_local_run("one").secret == b"a secret".hex()
         (file,) = tmp_path.rglob("*.json")
         assert b"a secret".hex() not in file.read_text()
+        published = Path(json.loads(file.read_text())["path"])
+        assert uses_memfd(launcher.process.pid) == is_linux
+        assert is_linux or published.stat().st_mode == stat.S_IFSOCK | 0o600
         launcher.signal(signal.SIGKILL)
         launcher.process.wait()
     with pytest.raises(NotReady, match="no local run"):
         find_local_run("one")
     assert not file.exists()
+    assert not published.exists()
 
 
 def test_registration_tolerates_an_unwritable_directory(monkeypatch: pytest.MonkeyPatch) -> None:
