@@ -61,8 +61,10 @@ def infer_recipe(
         with local_sources(resolve_paths(config)) as local:
             document = infer_directory_recipe(local, given, base)
         return document | {"model": _inherited_model(recipe, config.task) or document["model"]}
-    data = infer_task(config, given)
+    data, rows = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
+    if rows is not None and rows * VALIDATION < MIN_VALIDATION_ROWS:
+        validates = False  # trying would prepare the data twice
     if base and base.schema.ids is not None and not own_model and "data.sparse" not in given:
         data["sparse"] = True
     choose = not own_model and _may_be_sparse(recipe, given)
@@ -138,8 +140,11 @@ def _announce_sparse(config: DataConfig, schema: Schema) -> None:
     echo(f"{config.path}: sparse model, with weights for each {ids}{other}")
 
 
-def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
-    """Infer `data.label` and `data.task` unless the user set them, print them, and return them.
+def infer_task(config: DataConfig, given: Collection[str]) -> tuple[dict[str, object], int | None]:
+    """Infer `data.label` and `data.task` unless the user set them, and print them.
+
+    Returns:
+        Those keys, and the number of rows if the data is a table that is short enough to show it.
 
     Raises:
         DataError: As in `infer_recipe`.
@@ -151,8 +156,8 @@ def infer_task(config: DataConfig, given: Collection[str]) -> dict[str, object]:
             return _infer_label_keys(local, given)
     if config.kind == "npz" and not {"data.task", "data.classes"} & set(given):
         with local_sources(resolve_paths(config)) as local:
-            return _infer_npz_task(local)
-    return {}
+            return _infer_npz_task(local), None
+    return {}, None
 
 
 def _check_inferred_classes(config: DataConfig, dataset: Dataset) -> None:
@@ -239,8 +244,10 @@ def _text_hint(config: DataConfig) -> str:
     return f"`{command}` trains such a model"
 
 
-def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, object]:
-    """Return `data.label` and `data.task` for tabular data, and print the choices.
+def _infer_label_keys(
+    config: DataConfig, given: Collection[str]
+) -> tuple[dict[str, object], int | None]:
+    """Implement `infer_task` for tabular data.
 
     Raises:
         DataError: The label column is mostly numeric but has text values. The message names a line.
@@ -269,7 +276,7 @@ def _infer_label_keys(config: DataConfig, given: Collection[str]) -> dict[str, o
     elif label.task is None:
         line += ", which has text"
     echo(f"{config.path}: {line}")
-    return {"label": label.key, "task": task}
+    return {"label": label.key, "task": task}, label.rows
 
 
 def _infer_npz_task(config: DataConfig) -> dict[str, object]:

@@ -146,7 +146,7 @@ def load_recipe(
         } | {*late.values()}
         known = with_absolute_paths(preliminary.config)
         inferred: dict[str, Any] = (
-            {"data": infer_task(known.data, given), "model": {"layers": [{}]}}
+            {"data": infer_task(known.data, given)[0], "model": {"layers": [{}]}}
             if data_only
             else infer_recipe(known, given, base, own_model=model is not None)
         )

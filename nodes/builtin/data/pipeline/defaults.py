@@ -51,6 +51,10 @@ MAX_SHORT_TEXT = 300
 It always reads the words and the pairs of words.
 """
 
+# Validating a step costs as much as fitting it to a short column, so all numbers share these.
+_IMPUTE, _CLIP = Step("impute"), Step("clip", min=0.0, max=1.0)
+_MIN_MAX, _STANDARDIZE = Step("min_max"), Step("standardize")
+
 
 @dataclass(frozen=True)
 class Defaults:
@@ -128,25 +132,25 @@ class Defaults:
 
     def _number(self, name: str, value: Doubles, max_levels: int) -> list[Step]:
         known = np.sort(value[~np.isnan(value)])
-        if not len(known) or (self.scaling and is_constant(known) and len(known) == len(value)):
+        constant = not len(known) or is_constant(known)
+        if not len(known) or (self.scaling and constant and len(known) == len(value)):
             return [Step("drop", name)]
         if self.scaling is not True:
             scale = Step("min_max" if self.scaling else "passthrough", name)
             return [Step("impute", name, strategy="mean", indicator=False), scale]
-        impute = Step("impute", name)
-        if is_constant(known):  # only its presence says something
-            return [impute, Step("drop", name)]
+        if constant:  # only its presence says something
+            return [_IMPUTE, Step("drop", name)]
         distinct = known[np.append(True, known[1:] != known[:-1])]
         low, high = float(distinct[0]), float(distinct[-1])
         if len(distinct) == 2:  # standardizing would blow up a rare flag
-            return [impute, Step("clip", name, min=low, max=high), Step("min_max", name)]
+            return [_IMPUTE, _clip(low, high), _MIN_MAX]
         steps = []
         levels = len(distinct) <= min(max_levels, len(known) // ROWS_PER_LEVEL)
         if levels and (distinct == np.floor(distinct)).all():
             steps.append(Step("one_hot", name, output="{}:value"))
         elif (bins := self._bins) >= MIN_BINS:
             steps.append(Step("piecewise_linear", name, output="{}:bins", bins=bins))
-        steps.append(impute)
+        steps.append(_IMPUTE)
         mean, std = float(known.mean()), float(known.std())
         first, third = known[len(known) // 4], known[-1 - len(known) // 4]
         if std > LONG_TAIL * (third - first) / 1.349 and not levels:
@@ -155,12 +159,16 @@ class Defaults:
             steps.append(Step("quantile", name, output="{}:quantile"))
         low = max(low - MARGIN * std, mean - MAX_SCORE * std)
         high = min(high + MARGIN * std, mean + MAX_SCORE * std)
-        return [*steps, Step("clip", name, min=low, max=high), Step("standardize", name)]
+        return [*steps, _clip(low, high), _STANDARDIZE]
 
     @property
     def _bins(self) -> int:
         features = min(MAX_EXTRA_FEATURES, MAX_EXTRA_CELLS // self.rows)
         return min(MAX_BINS, self.rows // ROWS_PER_BIN, features // self.numbers)
+
+
+def _clip(low: float, high: float) -> Step:
+    return _CLIP.model_copy(update={"min": low, "max": high})
 
 
 def _date(name: str, seconds: Doubles) -> list[Step]:

@@ -342,7 +342,7 @@ class FittedPipeline(Section):
             assert isinstance(value, np.ndarray)
             part = by_feature[first : first + width]
             part[...] = value.T
-            if not np.isfinite(part).all():
+            if np.count_nonzero(np.isfinite(part)) < part.size:
                 raise _not_finite(name, np.flatnonzero(~np.isfinite(part).all(axis=0)))
             first += width
         dense = np.empty((rows, self.dense_width), np.float32)

@@ -113,6 +113,7 @@ def infer_formats(
         The type "number", "date" or "category" for each column of text or of floats, and for each of
         ``categorical``.
     """
+    verbatim = set(verbatim)
     formats = {n: InferredType(Input(name=n, kind="category"), declared=True) for n in categorical}
     for name in (n for n in sample.column_names if n not in verbatim and n not in categorical):
         array = inputs.plain_array(sample[name])
@@ -218,7 +219,8 @@ def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
 
     The result is empty unless more than half of those cells are such names.
     """
-    first = strings[:MAX_EXAMINED].drop_null()[:FEW_VALUES].to_pylist()
+    head = strings.slice(0, MAX_EXAMINED)
+    first = (head.drop_null() if head.null_count else head).slice(0, FEW_VALUES).to_pylist()
     files = [cell for cell in first if is_image(cell) or is_video(cell)]
     return files if 2 * len(files) > len(first) else []
 

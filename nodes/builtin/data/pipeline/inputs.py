@@ -186,7 +186,7 @@ class Input(Section):
             values = cells.to_seconds(array)
         else:
             values = cells.to_doubles(array)
-        if (huge := np.abs(values) > FLOAT32_MAX).any():
+        if np.count_nonzero(huge := np.abs(values) > FLOAT32_MAX):
             self._reject(huge, f"{values[huge.argmax()]}", "a finite float32", report)
             values = np.where(huge, np.nan, values)
         return values

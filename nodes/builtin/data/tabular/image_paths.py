@@ -55,12 +55,12 @@ class ImagePaths:
         step is an image step, or if it has no step and its cells name existing image files.
         """
         templates = {}
-        for name in sample.column_names:
+        for name, column in zip(sample.column_names, sample.columns, strict=True):
             step = first_step(name, steps)
             if step is not None and step.type in IMAGE_STEPS:
                 templates[name] = step.path
-            elif step is None and is_string(sample[name].type):
-                paths = self._find(pa.array(media_files(sample[name]), pa.string()), "{}")
+            elif step is None and is_string(column.type) and (files := media_files(column)):
+                paths = self._find(pa.array(files, pa.string()), "{}")
                 if any(path and os.path.isfile(path) for path in paths):
                     templates[name] = "{}"
         return templates

@@ -18,6 +18,7 @@ from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueCounts
+from nodes.builtin.data.readers.tabular.database import width_factor
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
@@ -184,8 +185,9 @@ class RowReader:
         """
         start = 0
         for batch in self._data.batches():
-            fitting = len(batch) * CHUNK_BYTES // max(batch.nbytes, 1)
-            step = max(min(fitting, CHUNK_VALUES // max(dense_width, 1)), 1)
+            factor = width_factor(batch.num_columns)
+            fitting = len(batch) * CHUNK_BYTES * factor // max(batch.nbytes, 1)
+            step = max(min(fitting, CHUNK_VALUES * factor // max(dense_width, 1)), 1)
             for first in range(0, len(batch), step):
                 rows = batch.slice(first, step)
                 chunk = self._complete(Chunk(rows, np.arange(len(rows)) + (start + first)))

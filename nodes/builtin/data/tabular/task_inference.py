@@ -33,12 +33,14 @@ class LabelSummary:
         key: The value of `data.label` that selects the column. It is the column's name, or its index if
             the file has no header.
         description: The column's name in messages, either "column 'name'" or "column N".
+        rows: The number of rows of the data if the first batch had all of them, else None.
         numbers: Its distinct values if they are numbers, else None.
         task: The task that several columns, a column of lists or declared categories imply, or None.
     """
 
     key: LabelColumns
     description: str
+    rows: int | None
     numbers: list[float] | None
     task: Task | None = None
 
@@ -64,13 +66,14 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
     description = describe_column(source, label)
     with source.parse(labels, any_type=True, head=True) as head:
         column, *_ = columns = [pa.concat_arrays([b[n] for b in head.batches()]) for n in labels]
+        rows = head.rows if head.is_complete else None
         if len(labels) > 1:
             task: Task = "multilabel" if all(map(is_binary, columns)) else "regression"
-            return LabelSummary(keys, f"columns {list_names(labels)}", None, task)
+            return LabelSummary(keys, f"columns {list_names(labels)}", rows, None, task)
         if pa.types.is_list(column.type):
-            return LabelSummary(key, description, None, _task_of_lists(column))
+            return LabelSummary(key, description, rows, None, _task_of_lists(column))
         if label in head.categorical:
-            return LabelSummary(key, description, None, "classification")
+            return LabelSummary(key, description, rows, None, "classification")
         numbers = _to_numbers(column)
         if numbers is None and strict and _is_nearly_numbers(column):
             try:
@@ -88,7 +91,8 @@ def summarize_label(config: DataConfig, *, strict: bool) -> LabelSummary:
             numbers = _to_numbers(
                 pa.concat_arrays([pc.unique(b[label])[:ENOUGH_DISTINCT] for b in data.batches()])
             )
-    return LabelSummary(key, description, None if numbers is None else np.unique(numbers).tolist())
+    distinct = None if numbers is None else np.unique(numbers).tolist()
+    return LabelSummary(key, description, rows, distinct)
 
 
 def _task_of_lists(column: pa.Array) -> Task:

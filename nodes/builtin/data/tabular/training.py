@@ -120,9 +120,9 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             "validation": config.validation_path,
             "test": config.test_path,
         }
-        options = replace(reading_as_trained(schema.tabular, config), scratch=scratch)
         for split, path in held_out.items():
             if path is not None:
+                options = replace(reading_as_trained(schema.tabular, config), scratch=scratch)
                 other = open_split(config, path, options)
                 if rows.by_column is not None:
                     rows.by_column.check_held_out(split, other)

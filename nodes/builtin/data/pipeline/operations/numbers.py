@@ -40,7 +40,7 @@ def present(values: Doubles, column: str) -> Doubles:
         DataError: All values are missing.
     """
     missing = np.isnan(values)
-    kept = values[~missing] if missing.any() else values
+    kept = values[~missing] if np.count_nonzero(missing) else values
     if not len(kept):
         raise DataError(f"column {column!r} has no number in any training row")
     return kept
@@ -48,7 +48,15 @@ def present(values: Doubles, column: str) -> Doubles:
 
 def is_constant(values: Doubles) -> bool:
     """Return True if values, none of them missing, are equal up to rounding."""
-    return bool(np.ptp(values) <= max(CONSTANT_TOLERANCE * np.abs(values).max(), 1e-150))
+    low, high = float(values.min()), float(values.max())
+    return high - low <= max(CONSTANT_TOLERANCE * max(-low, high), 1e-150)
+
+
+def _median(values: Doubles) -> float:
+    """Return `numpy.median` without its overhead, which thousands of short columns add up."""
+    middle = [(len(values) - 1) // 2, len(values) // 2]
+    low, high = np.partition(values, middle)[middle].tolist()
+    return float(low + high) / 2
 
 
 def _format(number: float) -> str:
@@ -80,7 +88,7 @@ class Impute(_NumberOperation):
             fill = distinct[counts.argmax()]
         else:
             known = present(value, column)
-            fill = float(known.mean() if step.strategy == "mean" else np.median(known))
+            fill = float(known.mean() if step.strategy == "mean" else _median(known))
         indicator = bool(np.isnan(value).any()) if step.indicator is None else step.indicator
         return cls(column=column, output=output, value=float(fill), indicator=indicator)
 
@@ -142,7 +150,7 @@ class Clip(_NumberOperation):
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         low = -np.inf if self.min is None else self.min
         high = np.inf if self.max is None else self.max
-        if not ((value < low) | (value > high)).any():
+        if not np.count_nonzero((value < low) | (value > high)):
             return [value]
         far = value[(value < min(low, self.seen[0])) | (value > max(high, self.seen[1]))]
         if len(far):

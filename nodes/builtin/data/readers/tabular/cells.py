@@ -45,6 +45,10 @@ ANY_ZONE = "any"
 PROBED_CELLS = 100
 """The number of cells on which a cast is tried first, because Arrow is slow to reject many cells."""
 
+# Building these arguments would take longer than applying them to a short column.
+_TO_INTEGERS, _TO_FLOATS = pc.CastOptions(pa.int64()), pc.CastOptions(pa.float64())
+_EMPTY = pa.scalar("")
+_MISSING_TOKENS = pa.array(sorted(MISSING_TOKENS))
 _NUMBER = re.compile(r"(?i)^[+-]?((\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?|inf|infinity|nan)$", re.ASCII)
 Decimal = Literal[".", ","]
 
@@ -93,13 +97,13 @@ def null_where(mask: pa.Array, values: pa.Array) -> pa.Array:
 def without_missing(cells: pa.Array) -> pa.Array:
     """Strip strings, and replace the `MISSING_TOKENS` with nulls."""
     cells = pc.utf8_trim_whitespace(cells)
-    return null_where(pc.is_in(pc.ascii_lower(cells), pa.array(sorted(MISSING_TOKENS))), cells)
+    return null_where(pc.is_in(pc.ascii_lower(cells), _MISSING_TOKENS), cells)
 
 
 def strip(cells: pa.Array) -> pa.Array:
     """Strip strings, and replace "" with null."""
     cells = pc.utf8_trim_whitespace(cells)
-    return null_where(pc.equal(pc.binary_length(cells), 0), cells)
+    return null_where(pc.equal(cells, _EMPTY), cells)
 
 
 def to_text(values: pa.Array) -> pa.Array:
@@ -148,9 +152,9 @@ def cast_numbers(cells: pa.Array, *, integers: bool) -> pa.Array | None:
     integers = integers and not any(contains(cells, one) for one in ".xX")  # 0x1F is a code
     for cleaned in (False, True):
         cells = without_missing(cells) if cleaned else cells
-        for kind in (pa.int64(), pa.float64()) if integers else (pa.float64(),):
+        for target in (_TO_INTEGERS, _TO_FLOATS) if integers else (_TO_FLOATS,):
             with contextlib.suppress(pa.ArrowInvalid):
-                return cells.cast(kind)
+                return pc.call_function("cast", [cells], target)
     return None
 
 
@@ -265,8 +269,9 @@ def to_mask(booleans: pa.Array) -> Mask:
 
 def to_doubles(numbers: pa.Array) -> Doubles:
     """Convert an Arrow array of numbers to float64, with NaN for null. It may be read-only."""
-    values: Doubles = numbers.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
-    return values
+    if numbers.type not in (pa.float64(), pa.int64()):  # NumPy converts those with less overhead
+        numbers = numbers.cast(pa.float64(), safe=False)
+    return np.asarray(numbers.to_numpy(zero_copy_only=False), np.float64)
 
 
 def missing_tokens(strings: pa.Array) -> Mask:

@@ -21,6 +21,17 @@ MAX_THREADS = 2
 """The number of DuckDB's parser threads. More threads would use memory and wait for the consumer."""
 FETCH_ROWS = 2048
 BATCH_BYTES = 16 << 20
+WIDE_COLUMNS = 1000
+"""The number of columns from which the fixed cost of each column in a batch begins to dominate."""
+
+
+def width_factor(columns: int) -> int:
+    """Return the factor by which a table's batches exceed their usual size in bytes.
+
+    Each column of a batch costs about 0.1 ms, however few rows it has. Batches of a fixed size would
+    have a few dozen rows of a wide table, and the time would grow with the square of its columns.
+    """
+    return max(columns // WIDE_COLUMNS, 1)
 
 
 def connect() -> duckdb.DuckDBPyConnection:
@@ -94,7 +105,7 @@ def coalesce(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         pending.append(batch)
         size += batch.get_total_buffer_size()
-        if size >= BATCH_BYTES:
+        if size >= BATCH_BYTES * width_factor(batch.num_columns):
             joined, pending, size = pa.concat_batches(pending), [], 0
             yield joined
     if pending:

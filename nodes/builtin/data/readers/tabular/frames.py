@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from nodes.builtin.data.readers.in_memory import is_spark_frame
 from nodes.builtin.data.readers.tabular.columns import cast_dictionaries
-from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
+from nodes.builtin.data.readers.tabular.database import BATCH_BYTES, width_factor
 from nodes.builtin.data.readers.tabular.nested import find_leaves, is_categorical
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
@@ -92,7 +92,8 @@ class Frame:
     ) -> Iterator[pa.RecordBatch]:
         """Yield the given ``columns`` of the data frame as Arrow batches of about `BATCH_BYTES`."""
         frame = self.arrow.select(columns)
-        rows = max(1, len(frame) * BATCH_BYTES // max(frame.get_total_buffer_size(), BATCH_BYTES))
+        size = BATCH_BYTES * width_factor(len(columns))
+        rows = max(1, len(frame) * size // max(frame.get_total_buffer_size(), size))
         for start in range(0, len(frame), rows):
             yield pa.concat_batches(frame.slice(start, rows).to_batches())
 
@@ -130,7 +131,7 @@ def _without_row_keys(items: list[tuple[str, Any]], name: str) -> list[tuple[str
 def _to_column(values: Any, location: str, comma: bool = False) -> pa.Array | pa.ChunkedArray:
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
-    if hasattr(values, "__arrow_c_stream__") and not hasattr(values, "iloc"):  # a Polars series
+    if not hasattr(values, "iloc") and hasattr(values, "__arrow_c_stream__"):  # a Polars series
         return pa.chunked_array(values)
     if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
         values = [values]

@@ -18,6 +18,7 @@ from nodes.builtin.data.readers.tabular.columns import (
     normalize,
     simplify,
 )
+from nodes.builtin.data.readers.tabular.database import FETCH_ROWS
 from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.builtin.data.readers.tabular.spool import Spool
@@ -64,6 +65,7 @@ class ParsedRows:
         named: False for a file without a header.
         categorical: See `TabularData.categorical`. The batches have the values of these columns.
         rows: The number of rows that `batches` yields.
+        is_complete: False if `Selection.head` may have left rows unread.
 
     Raises:
         DataError: Columns have unsupported types.
@@ -91,6 +93,7 @@ class ParsedRows:
         self._bad_files: list[str] = []
         self._first_malformed = ""
         self.rows = self._malformed = 0
+        self.is_complete = not selection.head or len(parts) == 1
         for part in parts:
             try:
                 if isinstance(part, DataError):
@@ -197,6 +200,9 @@ class ParsedRows:
             self.rows += batch.num_rows
             if self._options.progress is not None:
                 self._options.progress(self.rows)
+        # Looking ahead would cost a large file another batch.
+        if self._selection.head and (self.rows >= FETCH_ROWS or next(batches, None) is not None):
+            self.is_complete = False
 
     def _normalize(self, name: str, raw: pa.Array, *, exact: bool) -> pa.Array:
         values = normalize(

@@ -19,6 +19,8 @@ from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.errors import DataError
 
 HEAD_PARTS = 4
+MAX_COLUMNS = 1 << 16
+"""The most columns of tabular data. Each has its own type and steps, which take time to fit."""
 
 
 class Origin(Protocol):
@@ -61,8 +63,18 @@ class TabularData:
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """The column names in order; "0", "1", … for a file without a header."""
-        return tuple(dict.fromkeys(name for part in self._readable for name in part.names))
+        """The column names in order; "0", "1", … for a file without a header.
+
+        Raises:
+            DataError: There are more than `MAX_COLUMNS`.
+        """
+        names = tuple(dict.fromkeys(name for part in self._readable for name in part.names))
+        if len(names) > MAX_COLUMNS:
+            raise DataError(
+                f"{self.name}: has {len(names):,} columns, but a table may have {MAX_COLUMNS:,}: "
+                "store the numbers as arrays in an .npz file, or as one column of lists"
+            )
+        return names
 
     @property
     def named(self) -> bool:

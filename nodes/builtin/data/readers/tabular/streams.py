@@ -8,7 +8,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from nodes.builtin.data.readers.tabular.columns import cast_dictionaries
-from nodes.builtin.data.readers.tabular.database import BATCH_BYTES
+from nodes.builtin.data.readers.tabular.database import BATCH_BYTES, width_factor
 from nodes.builtin.data.readers.tabular.frames import Frame
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
@@ -48,7 +48,7 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         if not rows:
             raise DataError(f"{name}: has no rows")
         # A power of two, so that the frames do not depend on how the producer cut the stream.
-        group = 1 << (rows * BATCH_BYTES // size // 2).bit_length()
+        group = 1 << (rows * BATCH_BYTES * width_factor(len(schema)) // size // 2).bit_length()
         try:
             for frame in _regroup(spool, schema, group):
                 columns = zip(frame.column_names, frame.columns, strict=True)

@@ -14,6 +14,7 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyarrow import csv
 
 from nodes.builtin.data.readers.tabular import cells, database
 from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
@@ -48,7 +49,8 @@ class CsvFile:
     """A `PartReader` for CSV. The constructor reads the first lines to detect the dialect.
 
     DuckDB reads a regular UTF-8 file in place. Any other file is first rewritten as a regular UTF-8
-    file.
+    file. The rewritten rows of a wide file go to Arrow instead, which needs a fifth of DuckDB's time to
+    set up a column.
 
     Raises:
         DataError: The file is missing, corrupt, empty or not text.
@@ -127,8 +129,8 @@ class CsvFile:
         The first method parses the columns ``floats`` as numbers. The second reads every column as
         strings. The third parses a temporary copy of the file without its malformed rows.
         """
-        done = 0
-        if self._regular:
+        done, is_wide = 0, len(self.names) > database.WIDE_COLUMNS
+        if self._regular and not is_wide:
             with self._as_utf8() as path:
                 for numbers in (floats, ()) if floats else ((),):
                     with contextlib.suppress(duckdb.Error):
@@ -143,13 +145,14 @@ class CsvFile:
             self._regular = False
         with open_text(self._path, self._encoding) as chunks:
             rows = self._rewrite(read_records(chunks, self._dialect), reject)
+            if is_wide:
+                yield from self._parse_wide(rows, floats)
+                return
             with self._copy(islice(rows, done, None)) as path:
                 try:
                     yield from self._parse(path, 0, 0, ())
                 except duckdb.Error as error:
-                    raise DataError(
-                        f"{self.name}: invalid CSV: {database.summarize(error)}"
-                    ) from None
+                    raise self._invalid(error) from None
 
     def _rewrite(self, records: Iterable[Record], reject: Reject) -> Iterator[str]:
         empty = self._dialect.delimiter.join(['""'] * len(self.names)) + "\n"
@@ -177,6 +180,35 @@ class CsvFile:
                 if skip_rows < batch.num_rows:
                     yield batch.slice(skip_rows).rename_columns(self.names)
                 skip_rows = max(skip_rows - batch.num_rows, 0)
+
+    def _parse_wide(self, rows: Iterator[str], floats: Collection[str]) -> Iterator[pa.RecordBatch]:
+        """Split the result of `_rewrite` into columns, with ``floats`` as numbers until one is not."""
+        limit = database.BATCH_BYTES * database.width_factor(len(self.names)) // 4
+        for first in rows:
+            text = bytearray(first.encode())
+            while len(text) < limit and (row := next(rows, "")):
+                text += row.encode()
+            for numbers in (floats, ()):
+                try:
+                    table = self._parse_block(text, numbers)
+                    break
+                except pa.ArrowInvalid as error:
+                    if not numbers:
+                        raise self._invalid(error) from None
+                    floats = self._floats = set()
+            yield from table.to_batches()
+
+    def _parse_block(self, text: bytearray, floats: Collection[str]) -> pa.Table:
+        types = {name: pa.float64() if name in floats else pa.string() for name in self.names}
+        return csv.read_csv(
+            pa.BufferReader(text),
+            csv.ReadOptions(use_threads=False, block_size=len(text), column_names=self.names),
+            csv.ParseOptions(delimiter=self._dialect.delimiter, newlines_in_values=True),
+            csv.ConvertOptions(column_types=types, null_values=[""], strings_can_be_null=True),
+        )
+
+    def _invalid(self, error: Exception) -> DataError:
+        return DataError(f"{self.name}: invalid CSV: {database.summarize(error)}")
 
     def _find_floats(self, lines: Sequence[str]) -> set[str]:
         """Return the columns that have only numbers in the first lines, some with a decimal point."""

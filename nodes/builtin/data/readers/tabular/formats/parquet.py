@@ -49,7 +49,10 @@ class ParquetFile:
                 metadata, written = schema.pandas_metadata, _written_schema(reader)
             except (pa.ArrowException, ValueError, RecursionError) as error:
                 raise self._unreadable(error) from None
-        self._measured: dict[int, int] = {}
+        # Values of a fixed size need no measuring, which would take seconds in a wide file.
+        self._measured = {
+            root: 0 for root, t in enumerate(schema.types) if pa.types.is_primitive(t)
+        }
         index = metadata.get("index_columns") if isinstance(metadata, dict) else None
         columns = zip(unique_names(schema.names), schema.types, strict=True)
         self._leaves = {
