@@ -80,7 +80,7 @@ def _convert(
     assign_weights(keras, file)
     inputs = _inputs(net, keras, input_shapes)
     results = convert(net, keras, inputs)
-    names = _output_names(keras)
+    names = _names(keras.options.get("output_layers", [])) or [""]
     losses = [keras_loss(file.training, names, index) for index in range(len(names))]
     net.scope = "output"
     outputs = [
@@ -112,17 +112,15 @@ def _convert(
     return Imported(model, schema, _pack(model, net), document, list(dict.fromkeys(net.notes)))
 
 
-def _output_names(keras: KerasLayer) -> list[str]:
-    """Return the names by which the arguments of Keras's `compile` refer to the model's outputs.
+def _names(tensors: Any) -> list[str]:
+    """Return the names by which Keras's `predict` and `compile` refer to a model's inputs or outputs.
 
-    These are the dictionary keys if the model returns a dictionary, and the names of the output layers
-    otherwise.
+    These are the keys if ``tensors`` is a dictionary, and the names of their layers otherwise.
     """
-    outputs = keras.options.get("output_layers", [])
-    layers = [ref.layer for ref in references(outputs)]
-    if isinstance(outputs, dict) and "class_name" not in outputs and len(outputs) == len(layers):
-        return sorted(outputs)
-    return layers or [""]
+    layers = [ref.layer for ref in references(tensors)]
+    if isinstance(tensors, dict) and "class_name" not in tensors and len(tensors) == len(layers):
+        return sorted(tensors)
+    return layers
 
 
 def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Tensor]:
@@ -136,8 +134,9 @@ def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Ten
         declared = {INPUT_NAME: shapes[0] if shapes else None}
     else:
         options = {layer.name: layer.options for layer in keras.layers}
-        refs = references(keras.options["input_layers"])
-        declared = {ref.layer: options[ref.layer]["batch_input_shape"] for ref in refs}
+        tensors = keras.options["input_layers"]
+        named = zip(_names(tensors), references(tensors), strict=True)
+        declared = {name: options[ref.layer]["batch_input_shape"] for name, ref in named}
     if given and len(given) != len(declared):
         raise ModelError(f"pass --input-shape once for each of its inputs: {', '.join(declared)}")
     inputs = []

@@ -123,6 +123,30 @@ def test_a_loss_weight_applies_only_to_the_output_that_it_names(outputs: Any, ke
     assert [head.weight for head in imported.model.heads] == [1, 0.25]
 
 
+@pytest.mark.parametrize(
+    ("user", "item", "as_dict"),
+    [
+        ("user", "item", False),
+        ("user", "item", True),
+        ("input_1", "input_2", True),
+        ("item", "user", True),
+    ],
+)
+def test_inputs_get_the_columns_that_keras_would_give_them(
+    tmp_path: Path, user: str, item: str, as_dict: bool
+) -> None:
+    """The keys of a dictionary name the inputs; ``user`` and ``item`` name only their layers."""
+    refs = {"user": [user, 0, 0], "item": [item, 0, 0]}
+    layers = [layer("InputLayer", name, batch_input_shape=[None, 1]) for name in (user, item)]
+    layers.append(layer("Subtract") | {"inbound_nodes": [list(refs.values())]})
+    inputs = refs if as_dict else list(refs.values())
+    model = layer("Model", layers=layers, input_layers=inputs, output_layers=[["subtract", 0, 0]])
+    trained = corpus.convert(KerasFile("2.2.4", False, False, model, None, []))
+    for text in ("user,item\n7,2\n", "item,user\n2,7\n"):
+        (path := tmp_path / "towers.csv").write_text(text)
+        assert trained.predict(path).tolist() == [[5]]
+
+
 def test_a_shared_layer_is_refused() -> None:
     file = read(SAVED / "nested.h5")
     dense = file.model["config"]["layers"][-1]
