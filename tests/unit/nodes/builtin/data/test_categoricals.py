@@ -35,7 +35,7 @@ def test_the_codes_of_branches_are_no_numbers() -> None:
     branch, x = rng.integers(60, size=1000), rng.normal(size=1000)
     frame = pd.DataFrame({"branch": branch, "x": x, "y": rng.normal(0, 3, 60)[branch] + x})
     declared = frame.astype({"branch": "category"})
-    model = train_in_process(declared[:800], epochs=15, device="numpy")
+    model = train_in_process(declared[:800], epochs=np.int64(15), device="numpy")
     predictions = model.predict(declared[800:])
     assert np.square(predictions[:, 0] - frame.y[800:]).mean() < 0.1 * frame.y.var()
     for same in (frame, frame.astype({"branch": float}), frame.astype({"branch": str})):

@@ -28,6 +28,7 @@ from nodes.errors import ModelError
 from paramserver.errors import UserError
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of
+from tests.harness.command import run_in_process
 from tests.unit.nodes.builtin.interop.test_onnx_export import run as run_onnx
 
 ROWS = 200
@@ -139,6 +140,9 @@ def test_several_label_columns_are_several_targets(
     path = write_rows(tmp_path / "parts.csv", columns)
     model, metrics = fit(path, data__label=data_flags(None, ["height", "width"])["data.label"])
     assert model.schema.tabular.columns == ("x",)
+    words = ("summary", str(path), "--label", "height", "--label", "width", "--json")
+    _, _, _, output, *_ = json.loads(run_in_process("paramserver", *words).stdout)[-1]
+    assert output == [2]
     assert [target["name"] for target in metrics["targets"]] == ["height", "width"]
     y, predictions = np.stack([columns["height"], columns["width"]], 1), model.predict(path)
     assert 0.35 < (r2 := reference.r2_score(y, predictions)) < 0.65
