@@ -48,6 +48,13 @@ TOLERANCE = 1e-4
 ROWS, COLUMNS, INNER = 70, 33, 130
 BATCH, STEPS = 5, 9
 MATRIX, ROW, IMAGES = (ROWS, COLUMNS), (COLUMNS,), (BATCH, 6, 13, 11)
+MATMUL_SHAPES = {
+    "": (ROWS, COLUMNS, INNER),
+    ", deep": (STEPS, COLUMNS, 530),
+    ", medium": (370, 330, 19),
+    ", large": (710, 650, 19),
+}
+"""(M, N, K) by the suffix of the check's name. A GPU has another kernel for each of these shapes."""
 WINDOW, POSITIONS = Window((3, 3), (2, 2), (1, 1)), (7, 6)
 RNG, LABELS = random.rng_state(7, 11, 13), np.arange(ROWS, dtype=np.int32) % COLUMNS
 PROBABILITIES = np.random.default_rng(7).dirichlet(np.ones(COLUMNS), ROWS).astype(np.float32)
@@ -135,11 +142,12 @@ def _call(function: Callable[..., object], *arguments: Any, **options: Any) -> d
     return {function.__name__: lambda case: case.call(function, *arguments, **options)}
 
 
-def _matmul(layout: GemmLayout, case: _Case) -> None:
-    a = case.array((INNER, ROWS) if layout == "tn" else (ROWS, INNER))
-    b = case.array((COLUMNS, INNER) if layout == "nt" else (INNER, COLUMNS))
-    case.engine.matmul(a, b, case.array(MATRIX), layout=layout, column_sums=case.array(ROW))
-    case.engine.matmul(a, b, case.array(MATRIX), Epilogue(case.array(ROW), "tanh"), layout=layout)
+def _matmul(layout: GemmLayout, shape: tuple[int, int, int], case: _Case) -> None:
+    m, n, k = shape
+    a = case.array((k, m) if layout == "tn" else (m, k))
+    b = case.array((n, k) if layout == "nt" else (k, n))
+    case.engine.matmul(a, b, case.array((m, n)), layout=layout, column_sums=case.array((n,)))
+    case.engine.matmul(a, b, case.array((m, n)), Epilogue(case.array((n,)), "tanh"), layout=layout)
 
 
 def _convolution(channels: int, case: _Case) -> None:
@@ -267,7 +275,11 @@ BASIC_CHECKS = (
 """The checks of the kernels that nearly every model uses."""
 
 CHECKS: dict[str, Check] = {
-    **{f"matmul {layout}": partial(_matmul, layout) for layout in get_args(GemmLayout)},
+    **{
+        f"matmul {layout}{suffix}": partial(_matmul, layout, shape)
+        for suffix, shape in MATMUL_SHAPES.items()
+        for layout in get_args(GemmLayout)
+    },
     **{f"convolution of {n} channels": partial(_convolution, n) for n in (3, 12, 44)},
     "grouped_convolution": _grouped_convolution,
     **{f"{kind}_pool": partial(_pooling, kind) for kind in ("max", "mean")},

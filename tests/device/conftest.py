@@ -1,6 +1,6 @@
 import os
 from collections.abc import Generator, Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
 import pytest
 
@@ -83,6 +83,20 @@ def opencl(request: pytest.FixtureRequest) -> Iterator[OpenCLEngine]:
     assert isinstance(engine, OpenCLEngine)
     yield engine
     engine.close()
+
+
+@pytest.fixture(
+    scope="session",
+    params=[
+        pytest.param(one, marks=pytest.mark.system)
+        for one in (*GPU_KERNELS, *(str(info.index) for info in DEVICES if info.type != "cpu"))
+    ]
+    or [pytest.param("none", marks=pytest.mark.skip("no OpenCL device on this host"))],
+)
+def gpu_engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+    """An engine that runs the kernels for GPUs."""
+    with closing(open_selected(request.param)) as engine:
+        yield engine
 
 
 @pytest.fixture(scope="session")

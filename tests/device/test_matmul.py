@@ -3,11 +3,13 @@ import itertools
 import numpy as np
 import pytest
 
+from paramserver_kernels import verify
 from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
+from paramserver_kernels.opencl import gemm_gpu
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.arrays import get, normal, put
@@ -22,6 +24,7 @@ SHAPES = [
     (32, 64, 64),
     (129, 33, 17),
     (9, 50, 300),
+    (5, 19, 530),
     *(
         pytest.param(shape, marks=pytest.mark.heavy)
         for shape in ((65, 130, 513), (128, 500, 784), (784, 512, 32))
@@ -111,7 +114,7 @@ def test_partial_tiles_match_full_tiles(opencl: OpenCLEngine, layout: GemmLayout
     a, b = normal(1, 90, k), normal(2, k, n)
     right = put(opencl, b.T if layout == "nt" else b)
     results = {}
-    cpu = opencl.info.type == "cpu"  # GPUs have tiles of 64, whatever the number of rows
+    cpu = opencl.info.type == "cpu"  # a GPU's tiles end at multiples of 16
     for m in (90, *range(1, 18), *range(71, 82)) if cpu else (90, 1, 63, 65):
         out = opencl.empty((m, n))
         part = a[:m]
@@ -147,25 +150,27 @@ def test_column_is_independent_of_panel_and_layout(opencl: OpenCLEngine) -> None
         (3, 7, 20),
         (5, 37, 20),
         (9, 64, 33),
+        (3, 18, 530),
         pytest.param((90, 130, 300), marks=pytest.mark.heavy),
         pytest.param((7, 300, 600), marks=pytest.mark.heavy),
     ],
     ids=str,
 )
-def test_column_sums_are_sequential(
+def test_column_sums_have_a_fixed_order(
     engine: Engine, layout: GemmLayout, shape: tuple[int, int, int]
 ) -> None:
     a, b = operands(layout, *shape)
-    m, n, _ = shape
+    m, n, k = shape
     out, alone = engine.empty((m, n)), engine.empty((m, n))
     around = put(engine, np.full(n + 20, 7, np.float32))
     left, right = put(engine, a), put(engine, b)
     engine.matmul(left, right, out, layout=layout, column_sums=around.view(10, (n,)))
     engine.matmul(left, right, alone, layout=layout)
     actual = get(engine, around)
+    rows, size = b.T if layout == "nt" else b, 256 if engine.info.type == "gpu" else k
     summed = np.zeros(n, np.float32)
-    for row in b.T if layout == "nt" else b:
-        summed += row
+    for first in range(0, k, size):
+        summed += np.add.accumulate(rows[first : first + size])[-1]
     if engine.info.name == "numpy":
         np.testing.assert_allclose(actual[10:-10], summed, rtol=1e-4, atol=1e-5)
     else:
@@ -173,6 +178,59 @@ def test_column_sums_are_sequential(
     np.testing.assert_array_equal(get(engine, alone), get(engine, out))
     assert (actual[:10] == 7).all()
     assert (actual[-10:] == 7).all()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    "shape",
+    [(3, 18, 530), pytest.param((67, 70, 530), marks=pytest.mark.heavy), (66, 67, 17)],
+    ids=str,
+)
+def test_every_grid_of_a_gpu_gives_the_same_bits(
+    gpu_engine: Engine,
+    layout: GemmLayout,
+    shape: tuple[int, int, int],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    m, n, k = shape
+    a, b = operands(layout, m, n, k)
+    left, right, bias, y = (put(gpu_engine, one) for one in (a, b, normal(3, n), normal(4, m, n)))
+    results = []
+    for tile, splits in {(tile, 1) for tile in gemm_gpu.TILES} | {(16, -(-k // 256))}:
+        grid = gemm_gpu.GemmGrid(tile, -(-m // tile) * -(-n // tile), splits)
+        monkeypatch.setattr(gemm_gpu, "choose_grid", lambda *_, grid=grid: grid)
+        out, fused, sums = (put(gpu_engine, normal(5, *one)) for one in ((m, n), (m, n), (n,)))
+        gpu_engine.matmul(left, right, out, layout=layout, column_sums=sums)
+        gpu_engine.matmul(left, right, fused, Epilogue(bias, "relu", ("tanh", y)), layout=layout)
+        results.append([get(gpu_engine, one) for one in (out, fused, sums)])
+    for result in results[1:]:
+        np.testing.assert_equal(result, results[0])
+    exact = np.empty((m, n))
+    reference.matmul(a.astype(float), b.astype(float), exact, layout=layout)
+    np.testing.assert_allclose(results[0][0], exact, rtol=1e-5, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("shape", "expected"),
+    [
+        ((4096, 512, 784), (64, 512, 1)),
+        ((1024, 128, 128), (32, 128, 1)),
+        ((128, 512, 784), (16, 256, 1)),
+        ((60000, 10, 784), (16, 3750, 1)),
+        ((8, 512, 784), (16, 32, 4)),
+        ((8, 512, 512), (16, 32, 1)),
+        ((10, 10, 10**6), (16, 1, 64)),
+    ],
+    ids=str,
+)
+def test_grid_of_a_gpu(shape: tuple[int, int, int], expected: tuple[int, int, int]) -> None:
+    assert gemm_gpu.choose_grid(*shape) == expected
+
+
+def test_checks_reach_every_grid_of_a_gpu() -> None:
+    grids = [gemm_gpu.choose_grid(*shape) for shape in verify.MATMUL_SHAPES.values()]
+    assert {grid.tile for grid in grids if grid.splits == 1} == set(gemm_gpu.TILES)
+    assert any(grid.splits > 1 for grid in grids)
 
 
 def test_views_with_offsets(engine: Engine) -> None:

@@ -15,9 +15,10 @@ adds from left to right gets ((1e8 + 1) - 1e8) + 1 = 1. Two cores that each add 
 which machine computed which microbatch. Kernels therefore run in parallel in only two ways:
 
 - They divide the output elements among the work-items, and one work-item computes an element's whole
-  sum. Matrix multiplication works this way (see `paramserver_kernels.opencl.tiling`).
+  sum. Matrix multiplication on a CPU works this way (see `paramserver_kernels.opencl.tiling`).
 - They cut a sum into parts whose bounds follow from the shapes, and add the partial sums in a fixed
-  order. See `paramserver_kernels.ops.reductions`, and the weight gradients of convolutions.
+  order. See `paramserver_kernels.ops.reductions`, the weight gradients of convolutions, and on a GPU
+  `paramserver_kernels.opencl.gemm_gpu` and cl/team.cl.
 
 The same rule applies to the sum over the microbatches of a step, whose order is defined in
 `paramserver.config.spec.reduction`. The NumPy engine leaves the order within a matrix multiplication to

@@ -14,8 +14,9 @@ from paramserver_kernels.opencl.convolution_layout import (
     LayoutCache,
     Workspace,
 )
-from paramserver_kernels.opencl.tiling import GROUP_TILE
 
+GROUP_TILE = 64
+"""Rows and columns of a work-group's tile. It must equal GROUP_TILE in convolution_local.cl."""
 MAX_SPLITS = 64
 """Maximum number of work-groups that split the weight gradient's sum over the minibatch (split-K)."""
 

@@ -2,7 +2,7 @@
 
 On a CPU each work-item packs the panels of B that it needs, block by block, in its core's cache.
 Prepacking B in memory would cost an extra write and read, and a training step uses each version of
-the weights only once per layout. So GEMM needs no workspace.
+the weights only once per layout. So GEMM needs no workspace. Other devices use `gemm_gpu`.
 """
 
 import os
@@ -17,12 +17,12 @@ from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.device_info import INTEL, POCL
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
+from paramserver_kernels.opencl.gemm_gpu import GpuGemm
 from paramserver_kernels.opencl.tiling import (
     AVX2_TILE,
     AVX512_TILE,
     BLOCK_K,
     BLOCK_M,
-    GROUP_TILE,
     LAYOUTS,
     ShapeClass,
     Tile,
@@ -59,9 +59,13 @@ class Gemm:
     def __init__(self, device: DeviceContext) -> None:
         self.configs: Mapping[ShapeClass, TuningConfig] = {}
         self._units = device.info.compute_units
-        self._tiled = device.info.type == "cpu"
+        self._gpu = None if device.info.type == "cpu" else GpuGemm(device)
         self._tile = register_tile(device)
         self._kernels: dict[GemmLayout, Kernel] = {}
+        if self._gpu is None:
+            self._compile(device)
+
+    def _compile(self, device: DeviceContext) -> None:
         sources = gemm_sources(device)
         # Processes on a host start with different layouts, so they compile them in parallel.
         first = os.getpid() % len(LAYOUTS)
@@ -101,15 +105,15 @@ class Gemm:
         scalars[5] = (bias is not None) | (column_sums is not None) << 1
         scalars[6:8] = epilogue.codes
         scalars[8:11] = m, n, k
-        if self._tiled:
-            config = self.configs.get(shape_class(layout, m, n, k)) if self.configs else None
-            tiling = self.tiling_for(config, layout, m, n, k)
-            scalars[11:14] = tiling.columns, tiling.rows, k_block_size(k)
-            grid, group = tiling.grid(m, n), (1, 1)
-        else:
-            grid, group = (-(-n // GROUP_TILE) * 16, -(-m // GROUP_TILE) * 16), (16, 16)
+        buffers = [buffer for buffer, _ in arrays]
+        if self._gpu is not None:
+            self._gpu(layout, buffers, scalars)
+            return
+        config = self.configs.get(shape_class(layout, m, n, k)) if self.configs else None
+        tiling = self.tiling_for(config, layout, m, n, k)
+        scalars[11:14] = tiling.columns, tiling.rows, k_block_size(k)
         work = m * n * k / FMAS_PER_NS
-        self._kernels[layout](grid, group, *(buffer for buffer, _ in arrays), scalars, work=work)
+        self._kernels[layout](tiling.grid(m, n), (1, 1), *buffers, scalars, work=work)
 
     def tiling_for(
         self, config: TuningConfig | None, layout: GemmLayout, m: int, n: int, k: int
@@ -129,19 +133,14 @@ def register_tile(device: DeviceContext) -> Tile:
 
 
 def gemm_sources(device: DeviceContext) -> dict[GemmLayout, str]:
-    """Return the source of the GEMM program for each layout.
-
-    CPUs get kernels that tile in registers, and other devices get kernels that tile in local memory.
-    """
-    tile = register_tile(device) if device.info.type == "cpu" else None
+    """Return the source of the GEMM program of a CPU for each layout."""
+    tile = register_tile(device)
     prefetch = device.info.platform in PREFETCH_PLATFORMS
     return {layout: _source(layout, tile, prefetch) for layout in LAYOUTS}
 
 
-def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
+def _source(layout: GemmLayout, tile: Tile, prefetch: bool) -> str:
     transposed = {"A_TRANSPOSED": int(layout == "tn"), "B_TRANSPOSED": int(layout == "nt")}
-    if tile is None:
-        return define(transposed) + source("common.cl", "gemm_arguments.cl", "gemm_local.cl")
     packed = layout == "tn"
     head = {
         **transposed,

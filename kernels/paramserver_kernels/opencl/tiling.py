@@ -59,8 +59,6 @@ BLOCK_K = 272
 
 An AVX2 panel with this many rows takes 17 KiB, so it fits in the L1 cache.
 """
-GROUP_TILE = 64
-"""Rows and columns of a work-group's tile on non-CPU devices."""
 
 
 @dataclass(frozen=True)
