@@ -37,8 +37,7 @@ __kernel void add_row(
   a += a_off;
   row += row_off;
   out += out_off;
-  for (ulong start = first, run; start < end; start += run) {
-    const ulong column = start % columns;
+  for (ulong start = first, column = first % columns, run; start < end; start += run, column = 0) {
     const __global float *x = a + start, *added = row + column;
     __global float *y = out + start;
     ulong c = 0;
