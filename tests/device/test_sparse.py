@@ -130,7 +130,9 @@ def test_sparse_embedding_cuts_and_pads(engine: Engine, length: int, columns: in
     np.testing.assert_allclose(get(engine, grad_table), expected_grad, 1e-5, 1e-5)
 
 
-@pytest.mark.parametrize(("shape", "pad"), [((2, 1, 1, 1), 0), ((3, 5, 2, 11), 1)], ids=str)
+@pytest.mark.parametrize(
+    ("shape", "pad"), [((2, 1, 1, 1), 0), ((3, 5, 2, 11), 1), ((2, 3, 1, 70), 0)], ids=str
+)
 def test_interactions(engine: Engine, shape: tuple[int, ...], pad: int) -> None:
     x, grad_output = normal(1, *shape), normal(2, shape[0], pad + shape[2])
     out, grad_input = put(engine, grad_output), engine.empty(shape)

@@ -77,11 +77,14 @@ void implicit_gemm(
 
   for (int first = begin; first < end; first += GROUP_SIDE) {
     for (int i = item; i < GROUP_SIDE * GROUP_TILE; i += GROUP_SIDE * GROUP_SIDE) {
-      const int step = first + i / GROUP_TILE, at = i % GROUP_TILE;
-      tile_a[i / GROUP_TILE][at] =
-        row + at < m && step < end ? load_a(a, row + at, step, SHAPE_ARGS) : 0.0f;
-      tile_b[i / GROUP_TILE][at] =
-        column + at < n && step < end ? load_b(b, taps, bases, step, column + at, SHAPE_ARGS) : 0.0f;
+      /* Adjacent work-items read along the steps of a, and along the image positions of b. */
+      const int a_step = i % GROUP_SIDE, a_row = i / GROUP_SIDE;
+      const int b_step = PASS == 2 ? a_step : i / GROUP_TILE;
+      const int b_column = PASS == 2 ? a_row : i % GROUP_TILE;
+      tile_a[a_step][a_row] = row + a_row < m && first + a_step < end
+        ? load_a(a, row + a_row, first + a_step, SHAPE_ARGS) : 0.0f;
+      tile_b[b_step][b_column] = column + b_column < n && first + b_step < end
+        ? load_b(b, taps, bases, first + b_step, column + b_column, SHAPE_ARGS) : 0.0f;
     }
     barrier(CLK_LOCAL_MEM_FENCE);
 #if PASS == 2
@@ -122,6 +125,21 @@ void implicit_gemm(
 #endif
     }
 }
+
+#if PASS == 0
+/* Copy planes [h,w] of x to `out`, with a border of zeros. An item is one element of `out`. */
+__kernel void pad(
+  const __global float *x, ulong x_off, __global float *out, int h, int w, int pad_y, int pad_x,
+  ulong items)
+{
+  const ulong item = get_global_id(0);
+  if (item >= items) return;
+  const int width = w + 2 * pad_x, size = (h + 2 * pad_y) * width, at = item % size;
+  const int row = at / width - pad_y, column = at % width - pad_x;
+  const bool inside = row >= 0 && row < h && column >= 0 && column < w;
+  out[item] = inside ? x[x_off + (item / size * h + row) * w + column] : 0;
+}
+#endif
 
 #if PASS == 2
 /* Sum the splits of out[size] in order, and those of the bias gradient sums[filters] if there are

@@ -93,16 +93,34 @@ __kernel void copy_columns(
 }
 
 /* Transpose a batch of matrices [rows, columns]. An item is one element of `to`. */
-__kernel void transpose(
+GROUP_KERNEL void transpose(
   const __global float *from, ulong from_off, __global float *to, ulong to_off, ulong rows,
   ulong columns, ulong items, int per_thread)
 {
+#if GPU
+  /* A work-group turns tiles of 16 x 16 in local memory, so that both reads and writes coalesce. Partial
+   * tiles make the tiles outnumber the work-groups. One column of padding avoids bank conflicts. */
+  __local float tile[16][17];
+  const int x = get_local_id(0) % 16, y = get_local_id(0) / 16;
+  const ulong across = (columns + 15) / 16, down = (rows + 15) / 16, size = rows * columns;
+  for (ulong at = get_group_id(0); at < items / size * down * across; at += get_num_groups(0)) {
+    const ulong start = at / (down * across) * size;
+    const ulong row = at / across % down * 16, column = at % across * 16;
+    if (row + y < rows && column + x < columns)
+      tile[y][x] = from[from_off + start + (row + y) * columns + column + x];
+    barrier(CLK_LOCAL_MEM_FENCE);
+    if (row + x < rows && column + y < columns)
+      to[to_off + start + (column + y) * rows + row + x] = tile[x][y];
+    barrier(CLK_LOCAL_MEM_FENCE);
+  }
+#else
   EACH_RUN(line, row, run, rows)
   {
     const __global float *f = from + from_off + line / columns * (rows * columns) +
                               row * columns + line % columns;
     for (ulong x = 0; x < run; x++) to[to_off + item + x] = f[x * columns];
   }
+#endif
 }
 
 /* This member's share of the dot product and of the squared distance of two rows. */

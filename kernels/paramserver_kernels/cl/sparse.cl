@@ -147,15 +147,22 @@ __kernel void embedding_bag_gradient(
 }
 
 /* An item is one example, [length, n]. */
-__kernel void sparse_embedding(
+GROUP_KERNEL void sparse_embedding(
   BAG_ARGUMENTS, const __global float *table, ulong table_off, __global float *out, ulong out_off,
   int length, int n, ulong items, int per_thread)
 {
   APPLY_BAG_OFFSETS;
-  EACH_ITEM(item)
+  if (!items) return; /* The ids of a warm-up launch are not initialized. */
+  EACH_TEAM_ITEM(item)
   {
     const int first = indptr[item], used = min(indptr[item + 1] - first, length);
     __global float *to = out + out_off + item * length * n;
+#if GPU
+    EACH_SHARE(at, length * n) {
+      const int j = first + at / n;
+      to[at] = j < first + used ? values[j] * table[table_off + (ulong)indices[j] * n + at % n] : 0;
+    }
+#else
     for (int j = first; j < first + used; j++, to += n) {
       const __global float *from = table + table_off + (ulong)indices[j] * n;
       int x = 0;
@@ -163,6 +170,7 @@ __kernel void sparse_embedding(
       for (; x < n; x++) to[x] = values[j] * from[x];
     }
     for (ulong x = 0; x < (ulong)(length - used) * n; x++) to[x] = 0;
+#endif
   }
 }
 
@@ -189,20 +197,20 @@ __kernel void sparse_embedding_gradient(
 }
 
 /* An item is one example, [fields, units, rank]. The first `pad` outputs are 0. */
-__kernel void interactions(
+GROUP_KERNEL void interactions(
   const __global float *in, ulong in_off, __global float *out, ulong out_off, int fields,
   int units, int rank, int pad, ulong items, int per_thread)
 {
   const ulong n = (ulong)units * rank;
-  EACH_ITEM(item)
+  EACH_TEAM_ITEM(item)
   {
     __global float *to = out + out_off + item * (pad + units) + pad;
-    for (int x = -pad; x < 0; x++) to[x] = 0;
+    EACH_SHARE(x, pad) to[x - pad] = 0;
     for (int unit = 0; unit < units; unit++) {
       const __global float *from = in + in_off + item * fields * n + (ulong)unit * rank;
       float total = 0;
-      int x = 0;
-      for (; x + 8 <= rank; x += 8) {
+      int x = MEMBER;
+      for (; !GPU && x + 8 <= rank; x += 8) {
         float8 sum = 0, pairs = 0;
         for (int field = 0; field < fields; field++) {
           const float8 v = LOAD8(from + field * n + x);
@@ -211,39 +219,40 @@ __kernel void interactions(
         }
         total += sum_8(pairs);
       }
-      for (; x < rank; x++) {
+      for (; x < rank; x += TEAM) {
         float sum = 0;
         for (int field = 0; field < fields; field++) {
           total += sum * from[field * n + x];
           sum += from[field * n + x];
         }
       }
-      to[unit] = total;
+      total = TEAM_SUM(total);
+      if (MEMBER == 0) to[unit] = total;
     }
   }
 }
 
-__kernel void interactions_gradient(
+GROUP_KERNEL void interactions_gradient(
   const __global float *in, ulong in_off, const __global float *grad_output, ulong grad_output_off,
   __global float *out, ulong out_off, int fields, int units, int rank, int pad, ulong items,
   int per_thread)
 {
   const ulong n = (ulong)units * rank;
-  EACH_ITEM(item)
+  EACH_TEAM_ITEM(item)
   {
     for (int unit = 0; unit < units; unit++) {
       const float grad = grad_output[grad_output_off + item * (pad + units) + pad + unit];
       const ulong start = item * fields * n + (ulong)unit * rank;
       const __global float *from = in + in_off + start;
       __global float *to = out + out_off + start;
-      int x = 0;
-      for (; x + 8 <= rank; x += 8) {
+      int x = MEMBER;
+      for (; !GPU && x + 8 <= rank; x += 8) {
         float8 sum = 0;
         for (int field = 0; field < fields; field++) sum += LOAD8(from + field * n + x);
         for (int field = 0; field < fields; field++)
           STORE8(to + field * n + x, grad * (sum - LOAD8(from + field * n + x)));
       }
-      for (; x < rank; x++) {
+      for (; x < rank; x += TEAM) {
         float sum = 0;
         for (int field = 0; field < fields; field++) sum += from[field * n + x];
         for (int field = 0; field < fields; field++)

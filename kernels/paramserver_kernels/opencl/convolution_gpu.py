@@ -39,19 +39,18 @@ class GpuConvolution(ConvolutionKernels):
             self._passes = [Kernel(device, program, "implicit_gemm", types) for program in programs]
             reduce_types = (None, *_BUFFER * 2, np.int32, np.int32, np.uint64, np.uint64)
             self._reduce = Kernel(device, programs[2], "reduce_splits", reduce_types)
-            pad_types = (*_BUFFER, None, *(np.int32,) * 8, np.uint64, np.int32)
-            text = source("common.cl", "pad.cl")
-            self._pad = Kernel(device, device.build(text, {}), "pad", pad_types)
+            pad_types = (*_BUFFER, None, *(np.int32,) * 4, np.uint64)
+            self._pad = Kernel(device, programs[0], "pad", pad_types)
 
     def _padded_input(
         self, shape: ConvolutionShape, layout: ConvolutionLayout, x: BufferRef
     ) -> BufferRef:
         if not layout.padded:
             return x
-        planes = shape.batch * shape.channels
-        destination = self._x.get(planes * layout.plane)
-        sizes = ITEM_PER_THREAD.launch_sizes(planes)
-        self._pad(*sizes, *x, destination, *layout.geometry, planes, 1)
+        items = shape.batch * shape.channels * layout.plane
+        destination = self._x.get(items)
+        sizes = ITEM_PER_THREAD.launch_sizes(items)
+        self._pad(*sizes, *x, destination, *shape.plane, *shape.window.padding, items)
         return destination, 0
 
     def _run(

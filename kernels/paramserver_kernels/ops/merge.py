@@ -14,7 +14,7 @@ from paramserver_kernels.engine.checks import (
     check_same_size,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation, WorkGroup
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -240,7 +240,9 @@ COMBINE_GRADIENT = Operation(
     combine_gradient_reference,
 )
 COPY_COLUMNS = Operation.of(copy_columns_reference, _SOURCE, *_COLUMNS)
-TRANSPOSE = Operation.of(transpose_reference, _SOURCE, np.uint64, np.uint64)
+TRANSPOSE = Operation.of(
+    transpose_reference, _SOURCE, np.uint64, np.uint64, group=WorkGroup(256, 256)
+)
 L2_NORMALIZE = Operation.of(l2_normalize_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)
 L2_NORMALIZE_GRADIENT = Operation.of(
     l2_normalize_gradient_reference, _SOURCE, np.int32, group=TEAM_PER_ROW

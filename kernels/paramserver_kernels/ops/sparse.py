@@ -23,7 +23,7 @@ from paramserver_kernels.engine.checks import (
     check_shapes,
 )
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -417,9 +417,13 @@ def interactions_gradient_reference(
 _SOURCE = "sparse.cl"
 EMBEDDING_BAG = Operation.of(embedding_bag_reference, _SOURCE, *[np.int32] * 5)
 EMBEDDING_BAG_GRADIENT = Operation.of(embedding_bag_gradient_reference, _SOURCE, *[np.int32] * 6)
-SPARSE_EMBEDDING = Operation.of(sparse_embedding_reference, _SOURCE, *[np.int32] * 2)
+SPARSE_EMBEDDING = Operation.of(
+    sparse_embedding_reference, _SOURCE, *[np.int32] * 2, group=TEAM_PER_ROW
+)
 SPARSE_EMBEDDING_GRADIENT = Operation.of(
     sparse_embedding_gradient_reference, _SOURCE, *[np.int32] * 3
 )
-INTERACTIONS = Operation.of(interactions_reference, _SOURCE, *[np.int32] * 4)
-INTERACTIONS_GRADIENT = Operation.of(interactions_gradient_reference, _SOURCE, *[np.int32] * 4)
+INTERACTIONS = Operation.of(interactions_reference, _SOURCE, *[np.int32] * 4, group=TEAM_PER_ROW)
+INTERACTIONS_GRADIENT = Operation.of(
+    interactions_gradient_reference, _SOURCE, *[np.int32] * 4, group=TEAM_PER_ROW
+)
