@@ -62,6 +62,11 @@ apt_unpack() (
   rm -rf "$destination" && mv unpacked "$destination"
 )
 
+# Print the Debian packages that installing $1 would add to this system.
+apt_missing() {
+  apt-get install -s --no-install-recommends "$1" 2>/dev/null | awk '$1 == "Inst" { print $2 }'
+}
+
 # Print the first Python 3.11+ on PATH that can import the modules in $1.
 find_python() {
   local python
@@ -237,6 +242,19 @@ ensure_redis() {
   [[ ! -x $venv/redis/usr/bin/redis-server ]] && ! command -v redis-server >/dev/null || return 0
   apt_unpack "$venv/redis" "${packages[@]}" ||
     { apt-get -qq update >/dev/null 2>&1 && apt_unpack "$venv/redis" "${packages[@]}"; }
+}
+
+# Make the compilers for GPUs available to tests/harness/gpu_compilers, or fail. Installing Intel's
+# would register an OpenCL driver for the whole system, so it is only unpacked into .venv, with the
+# libraries that this system lacks. NVIDIA's ptxas is not free software, and is used if it is on PATH.
+ensure_gpu_compilers() {
+  local packages
+  { command -v clang-19 >/dev/null && [[ -r /usr/lib/clc/amdgcn--amdhsa.bc ]]; } ||
+    apt_install clang-19 libclc-19 || return 1
+  [[ ! -x $venv/ocloc/usr/bin/ocloc ]] && ! command -v ocloc >/dev/null || return 0
+  apt-cache show intel-opencl-icd >/dev/null 2>&1 || apt-get -qq update >/dev/null 2>&1
+  mapfile -t packages < <(apt_missing intel-opencl-icd)
+  ((${#packages[@]} > 0)) && apt_unpack "$venv/ocloc" "${packages[@]}"
 }
 
 # Install Slurm and MUNGE, or fail. The tests start their own daemons, so the services of the packages

@@ -26,8 +26,7 @@ print(*names[: names.index(host_isa_level())] if host_isa_level() else "")') || 
 ensure_debian_pocl() {
   local library packages
   [[ ! -r $debian/vendors/pocl.icd ]] || return 0
-  mapfile -t packages < <(apt-get install -s --no-install-recommends pocl-opencl-icd 2>/dev/null |
-    awk '$1 == "Inst" { print $2 }')
+  mapfile -t packages < <(apt_missing pocl-opencl-icd)
   ((${#packages[@]} > 0)) && apt_unpack "$debian" "${packages[@]}" || return 1
   library=$(find "$debian/usr/lib" -name 'libpocl.so.*' ! -type l | head -n 1)
   [[ -n $library ]] && mkdir -p "$debian/vendors" && echo "$library" >"$debian/vendors/pocl.icd"

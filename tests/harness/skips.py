@@ -21,6 +21,7 @@ ALLOWED_SKIPS = {
     "NO USER WITHOUT AN ENTRY": "needs the right to switch users",
     "no IPv6": "containers often have no IPv6",
     "NO SYSTEMD-ANALYZE": "containers often have no systemd",
+    "NO PTXAS": "NVIDIA's assembler is not free software, so the scripts do not install it",
 }
 """Fragments of the skip messages that are acceptable in CI, each with its justification.
 
