@@ -5,6 +5,15 @@
  * calls that spill registers, whereas these compile to single AVX-512 instructions.
  */
 
+/* PoCL does not inline min and max either, and each call spills all vector registers. These macros
+ * evaluate an argument twice, so an argument must have no side effects. */
+#if LANES == 16
+#undef min
+#undef max
+#define min(x, y) ((y) < (x) ? (y) : (x))
+#define max(x, y) ((x) < (y) ? (y) : (x))
+#endif
+
 typedef float16 unaligned16 __attribute__((aligned(4)));
 typedef float8 unaligned8 __attribute__((aligned(4)));
 typedef float4 unaligned4 __attribute__((aligned(4)));

@@ -105,6 +105,11 @@ static inline int full_tile_rows(int rows)
 static inline void pack_tile(
   const __global float *from, float *to, int m, int columns, int tile, int depth)
 {
+  if (tile == 4 && columns >= 4) {
+    for (int step = 0; step < depth; step++, from += m, to += 4)
+      *(unaligned4 *)to = *(const __global unaligned4 *)from;
+    return;
+  }
   for (int step = 0; step < depth; step++, from += m, to += tile)
     for (int i = 0; i < tile; i++) to[i] = i < columns ? from[i] : 0.0f;
 }
@@ -116,6 +121,8 @@ static inline void pack_rows(const __global float *from, float *to, int m, int r
   /* Copy eight at a time; the next step overwrites the excess. */
   for (int step = 0; step < depth - 1; step++) {
     const __global float *row = from + (size_t)step * m;
+#pragma unroll
+    for (int x = 0; x < BLOCK_M + 16; x += 16) prefetch_l1(row + (size_t)8 * m + x);
     for (int x = 0; x < full; x += TILE_ROWS)
       *(unaligned8 *)(to + x * depth + step * TILE_ROWS) = LOAD8(row + x);
   }

@@ -76,16 +76,28 @@ static inline void TILES(
       EACH_ROW(RESUME_EDGE_ROW)
     }
 
-    const int first_line = (row - first_row) / TILE_ROWS * (depth / PREFETCH_TILES);
-    const float *b = packed;
-    for (int step = 0; step < depth; step++, b += TILE_LANES * 16) {
+    /* Prefetch the next tile of `out`, whose first sums would otherwise wait for memory. A row of 16
+     * columns spans two cache lines unless it is aligned. */
+#define PREFETCH_OUT(i)                                                                            \
+  prefetch_l1(corner + (size_t)(TILE_ROWS + i) * n);                                               \
+  prefetch_l1(corner + (size_t)(TILE_ROWS + i) * n + 15);
+#if PANEL == 16
+    EACH_ROW(PREFETCH_OUT)
+#endif
+
 #define FETCH(i, j) const float16 b##j = *(const float16 *)(b + j * 16);
-      EACH_LANE(FETCH, 0)
-      PREFETCH_LINE(first_line + step / PREFETCH_TILES)
 #define ADD(i, j) sum##i##_##j += value##i * b##j;
-#define ADD_ROW(i) const float value##i = a##i[(size_t)step * A_STEP]; EACH_LANE(ADD, i)
-      EACH_ROW(ADD_ROW)
+#define ADD_ROW(i) const float value##i = a##i[step * A_STEP]; EACH_LANE(ADD, i)
+#define ADD_STEP { EACH_LANE(FETCH, 0) EACH_ROW(ADD_ROW) step++; b += TILE_LANES * 16; }
+    const uint first_line = (row - first_row) / TILE_ROWS * (depth / PREFETCH_TILES);
+    const float *b = packed;
+    long step = 0;
+    while (step + UNROLL <= depth) {
+      PREFETCH_LINE(first_line + (uint)step / PREFETCH_TILES)
+#pragma unroll
+      for (int i = 0; i < UNROLL; i++) ADD_STEP
     }
+    while (UNROLL > 1 && step < depth) ADD_STEP
 
     if (full) {
 #define SAVE(i, j) *(TILE_OUT unaligned16 *)(corner + (size_t)i * n + j * 16) = sum##i##_##j;

@@ -32,11 +32,6 @@ from paramserver_kernels.opencl.tiling import (
     shape_class,
 )
 
-PREFETCH_TILES = 2
-"""The number of tiles in each panel that share the prefetching of the next block of B.
-
-With fewer tiles, the prefetches would be issued in too short a burst.
-"""
 FMAS_PER_NS = 50
 """Approximate multiply-adds per core per nanosecond."""
 
@@ -152,7 +147,8 @@ def _source(layout: GemmLayout, tile: Tile, prefetch: bool) -> str:
         "PANEL": tile.panel,
         "BLOCK_N": tile.group,
         "PREFETCH": int(prefetch),
-        "PREFETCH_TILES": PREFETCH_TILES,
+        "PREFETCH_TILES": tile.prefetch_tiles,
+        "UNROLL": tile.unroll,
     }
     tails = _tiles("tails_##lanes", 4, tile.panel)
     ahead = _tiles("prefetching_##lanes", tile.rows, tile.panel, ahead=True)

@@ -43,11 +43,18 @@ class Tile:
     panel: int
     group: int
     """Maximum columns per work-item, in whole panels, so that its packed block of B fits in L2."""
+    prefetch_tiles: int = 2
+    """The number of tiles in each panel that share the prefetching of the next block of B.
+
+    With fewer tiles, the prefetches would be issued in too short a burst.
+    """
+    unroll: int = 1
+    """The steps along K per iteration of the inner loop. Each iteration issues one prefetch."""
 
 
 AVX512_TILE = Tile(8, 48, group=288)
 """The register tile for AVX-512. It uses 24 of the 32 vector registers as accumulators."""
-AVX2_TILE = Tile(6, 16, group=128)
+AVX2_TILE = Tile(6, 16, group=128, prefetch_tiles=4, unroll=4)
 """The register tile for AVX2. It uses 12 of the 16 vector registers as accumulators."""
 BLOCK_M = 72
 """The number of rows of A in one cache block.
