@@ -34,6 +34,7 @@ CASES: list[tuple[Shape, int, Window]] = [
     ((2, 5, 4, 6), 9, Window((4, 6))),
     ((4, 6, 5, 16), 3, Window((1, 1), (2, 2))),
     ((64, 4, 7, 7), 3, Window((4, 4))),
+    ((1, 130, 2, 11), 7, Window((3, 3), padding=(1, 1))),  # more taps than the CPU packs at a time
     *NHWC_CASES,
 ]
 

@@ -112,10 +112,6 @@ static inline void transpose16(float16 *r)
 #else
 #define APPLY_16(f, x) ((float16)(APPLY_8(f, (x).lo), APPLY_8(f, (x).hi)))
 #endif
-#define TANH_8(x) APPLY_8(tanh, x)
-#define EXP_8(x) APPLY_8(exp, x)
-#define EXPM1_8(x) APPLY_8(expm1, x)
-#define LOG1P_8(x) APPLY_8(log1p, x)
 #define TANH_16(x) tanh_16(x)
 #define EXP_16(x) exp_16(x)
 #define LOG_16(x) APPLY_16(log, x)

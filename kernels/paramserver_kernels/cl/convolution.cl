@@ -12,10 +12,17 @@
  * Register tiles have 12 float8 accumulators, for 16 registers (AVX2).
  */
 
-DEFINE_ACTIVATIONS(8, float8)
-
 #define EACH_ROW(X) X(0) X(1) X(2) X(3) X(4) X(5)
 #define ROWS 6
+
+/* Multiply `count` gradients by the derivative of the activation whose output is y. */
+static inline void apply_derivative(
+  __global float *grad, const __global float *y, int count, int derivative)
+{
+  int x = 0;
+  EACH_16(x, count) STORE16(grad + x, backward_16(LOAD16(grad + x), LOAD16(y + x), derivative));
+  for (; x < count; x++) grad[x] = backward_1(grad[x], y[x], derivative);
+}
 
 /* The inverse of `pad`, fused with the derivative of the activation whose output is y. */
 __kernel void unpad(
@@ -27,14 +34,15 @@ __kernel void unpad(
   for (ulong item = first; item < min(first + per_thread, items); item++) {
     const __global float *from = x + item * padded_h * row;
     __global float *to = out + out_off + item * h * w;
-    for (int y = 0; y < h; y++)
-      for (int column = 0; column < w; column++) {
-        const int position = column + pad_x;
-        float value = from[(y + pad_y) * row + position % phases * run + position / phases];
-        if (derivative)
-          value = backward_1(value, y_data[y_off + item * h * w + y * w + column], derivative);
-        to[y * w + column] = value;
-      }
+    for (int y = 0; y < h; y++) {
+      const __global float *line = from + (y + pad_y) * row;
+      int column = 0;
+      for (; phases == 1 && column + 8 <= w; column += 8)
+        STORE8(to + y * w + column, LOAD8(line + pad_x + column));
+      for (; column < w; column++)
+        to[y * w + column] = line[(column + pad_x) % phases * run + (column + pad_x) / phases];
+    }
+    if (derivative) apply_derivative(to, y_data + y_off + item * h * w, h * w, derivative);
   }
 }
 
@@ -48,24 +56,62 @@ __kernel void transpose_weights(
     for (int f = 0; f < filters; f++) out[item * filters + f] = w[w_off + (ulong)f * k + item];
 }
 
-static inline void store_output(
-  __global float *to, float8 value, int count, int has_bias, float bias, int activation)
+#define START(i) float8 sum##i##_0 = 0, sum##i##_1 = 0;
+#define ADD(i) { const float a = w##i[step]; sum##i##_0 += a * b0; sum##i##_1 += a * b1; }
+
+/* Return the first `count` lanes at `from`, and zero in the others. */
+static inline float8 load8(const __global float *from, int count)
 {
-  if (has_bias) value += bias;
-  value = activate_8(value, activation);
+  return count >= 8 ? LOAD8(from) : load_partial(from, count).lo;
+}
+
+static inline void store8(__global float *to, float8 value, int count)
+{
   if (count >= 8) {
     STORE8(to, value);
     return;
   }
-  float lanes[8];
+  float lanes[8] __attribute__((aligned(32)));
   *(float8 *)lanes = value;
-  for (int x = 0; x < count; x++) to[x] = lanes[x];
+#pragma unroll
+  for (int x = 0; x < 7; x++)
+    if (x < count) to[x] = lanes[x];
 }
+
+/* Sum `depth` taps of the first `rows` filters of w[filters,k] over one packed pair of groups. With
+ * `resume`, continue from `sums`. `rows` must be a constant, so that the sums stay in registers.
+ * Rows past `filters` repeat the last filter. */
+static inline __attribute__((always_inline)) void sum_tile(
+  const float8 *packed, const __global float *w, int filters, int k, int depth, int rows,
+  bool resume, float16 *sums)
+{
+#define POINTER(i) const __global float *w##i = w + (ulong)min(i, filters - 1) * k;
+  EACH_ROW(POINTER)
+  EACH_ROW(START)
+#define RESUME(i) if (i < min(rows, filters)) { sum##i##_0 = sums[i].lo; sum##i##_1 = sums[i].hi; }
+  if (resume) {
+    EACH_ROW(RESUME)
+  }
+#pragma unroll 4
+  for (int step = 0; step < depth; step++, packed += 2) {
+    const float8 b0 = packed[0], b1 = packed[1];
+#define ADD_ROW(i) if (i < rows) ADD(i)
+    EACH_ROW(ADD_ROW)
+  }
+#define SAVE(i) if (i < rows) sums[i] = (float16)(sum##i##_0, sum##i##_1);
+  EACH_ROW(SAVE)
+}
+
+/* The packed input holds BLOCK_K taps (72 KiB), of one pair or of up to BLOCK_PAIRS together. */
+#define BLOCK_K 1152
+#define BLOCK_PAIRS 8
 
 /* out[b,f,position] = activate(bias[f] + sum over k of w[f,k] * x[b, base + tap]).
  *
  * A work-item computes `per_thread` pairs of groups of one image. A tile is six filters by one
- * pair.
+ * pair, or four filters where that wastes fewer rows. The inputs of a few pairs are first packed
+ * into private memory, because every filter reads them again, and in x they are scattered and
+ * unaligned. Each block of BLOCK_K taps continues the sums that the previous block left in `out`.
  */
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void convolve(
@@ -76,36 +122,54 @@ void convolve(
 {
   const int row_groups = (ow + 7) / 8, groups = oh * row_groups;
   const int first = get_global_id(0) * per_thread, end = min(first + per_thread, (groups + 1) / 2);
+  const size_t plane = (size_t)oh * ow;
   x += x_off + (ulong)get_global_id(1) * image;
   w += w_off;
-  out += out_off + (ulong)get_global_id(1) * filters * oh * ow;
-  for (int pair = first; pair < end; pair++) {
-    const int one = 2 * pair, two = min(one + 1, groups - 1);
-    const __global float *x_one = x + bases[one], *x_two = x + bases[two];
-    const int column_one = one % row_groups * 8, column_two = two % row_groups * 8;
-    __global float *to_one = out + one / row_groups * ow + column_one;
-    __global float *to_two = out + two / row_groups * ow + column_two;
-    for (int f = 0; f < filters; f += ROWS) {
-#define POINTER(i) const __global float *w##i = w + (ulong)min(f + i, filters - 1) * k;
-      EACH_ROW(POINTER)
-#define START(i) float8 sum##i##_0 = 0, sum##i##_1 = 0;
-      EACH_ROW(START)
-      for (int step = 0; step < k; step++) {
-        const int tap = taps[step];
-        const float8 b0 = LOAD8(x_one + tap), b1 = LOAD8(x_two + tap);
-#define ADD(i) { const float a = w##i[step]; sum##i##_0 += a * b0; sum##i##_1 += a * b1; }
-        EACH_ROW(ADD)
+  out += out_off + get_global_id(1) * filters * plane;
+  float8 packed[2 * BLOCK_K];
+  int positions[2 * BLOCK_PAIRS], counts[2 * BLOCK_PAIRS];
+  const int block = min(BLOCK_PAIRS, BLOCK_K / min(k, BLOCK_K));
+  for (int pair = first; pair < end; pair += block)
+    for (int k_first = 0; k_first < k; k_first += BLOCK_K) {
+      const int block_groups = 2 * min(block, end - pair), depth = min(BLOCK_K, k - k_first);
+      const bool resume = k_first > 0, last = k_first + depth == k;
+      for (int i = 0; i < block_groups; i++) {
+        const int group = min(2 * pair + i, groups - 1), column = group % row_groups * 8;
+        positions[i] = group / row_groups * ow + column;
+        counts[i] = ow - column;
       }
-#define SAVE(i)                                                                                    \
-  if (f + i < filters) {                                                                           \
-    const float grad = has_bias ? bias[bias_off + f + i] : 0;                                      \
-    const size_t plane = (size_t)(f + i) * oh * ow;                                                \
-    store_output(to_one + plane, sum##i##_0, ow - column_one, has_bias, grad, activation);         \
-    store_output(to_two + plane, sum##i##_1, ow - column_two, has_bias, grad, activation);         \
-  }
-      EACH_ROW(SAVE)
+      for (int one = 0; one < block_groups; one += 2) {
+        const __global float *x_one = x + bases[2 * pair + one];
+        const __global float *x_two = x + bases[min(2 * pair + one + 1, groups - 1)];
+        float8 *to = packed + one * depth;
+        for (int step = k_first; step < k_first + depth; step++, to += 2) {
+          to[0] = LOAD8(x_one + taps[step]);
+          to[1] = LOAD8(x_two + taps[step]);
+        }
+      }
+      for (int f = 0, rows; f < filters; f += rows) {
+        const int left = filters - f;
+        const __global float *weights = w + (ulong)f * k + k_first;
+        /* Two tiles of four rows cost less than one of six and one of four. */
+        rows = left == 7 || left == 8 ? 4 : min(left, ROWS);
+        for (int one = 0, two = 1; one < block_groups; one += 2, two += 2) {
+          __global float *to_one = out + f * plane + positions[one];
+          __global float *to_two = out + f * plane + positions[two];
+          float16 sums[ROWS];
+          for (int i = 0; resume && i < rows; i++)
+            sums[i] = (float16)(load8(to_one + i * plane, counts[one]),
+                                load8(to_two + i * plane, counts[two]));
+          if (rows > 4) sum_tile(packed + one * depth, weights, left, k, depth, ROWS, resume, sums);
+          else sum_tile(packed + one * depth, weights, left, k, depth, 4, resume, sums);
+          for (int i = 0; i < rows; i++) {
+            const float shift = has_bias ? bias[bias_off + f + i] : 0;
+            const float16 value = last ? activate_16(sums[i] + shift, activation) : sums[i];
+            store8(to_one + i * plane, value.lo, counts[one]);
+            store8(to_two + i * plane, value.hi, counts[two]);
+          }
+        }
+      }
     }
-  }
 }
 
 static inline void add8(__global float *to, float8 value, int count)
@@ -169,9 +233,7 @@ void convolve_backward_data(
       }
     }
   }
-  if (derivative)
-    for (int position = 0; position < tile_rows * plane; position++)
-      out[position] = backward_1(out[position], y[y_off + begin + position], derivative);
+  if (derivative) apply_derivative(out, y + y_off + begin, tile_rows * plane, derivative);
 }
 
 static inline float sum8(float8 value)
