@@ -183,7 +183,7 @@ def test_column_sums_have_a_fixed_order(
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
     "shape",
-    [(3, 18, 530), pytest.param((67, 70, 530), marks=pytest.mark.heavy), (66, 67, 17)],
+    [(65, 17, 35), pytest.param((67, 70, 530), marks=pytest.mark.heavy)],
     ids=str,
 )
 def test_every_grid_of_a_gpu_gives_the_same_bits(
@@ -195,8 +195,11 @@ def test_every_grid_of_a_gpu_gives_the_same_bits(
     m, n, k = shape
     a, b = operands(layout, m, n, k)
     left, right, bias, y = (put(gpu_engine, one) for one in (a, b, normal(3, n), normal(4, m, n)))
+    monkeypatch.setattr(gemm_gpu, "MIN_SLICE", 16)  # so that a small case has several slices
     results = []
-    for tile, splits in {(tile, 1) for tile in gemm_gpu.TILES} | {(16, -(-k // 256))}:
+    for tile, splits in {(tile, 1) for tile in gemm_gpu.TILES} | {
+        (16, -(-k // gemm_gpu.slice_size(k)))
+    }:
         grid = gemm_gpu.GemmGrid(tile, -(-m // tile) * -(-n // tile), splits)
         monkeypatch.setattr(gemm_gpu, "choose_grid", lambda *_, grid=grid: grid)
         out, fused, sums = (put(gpu_engine, normal(5, *one)) for one in ((m, n), (m, n), (n,)))
