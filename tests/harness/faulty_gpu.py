@@ -3,7 +3,7 @@
 The variable `FAULT` selects the fault, which spares the self-test:
 
 - "none": the GPU works.
-- "wrong": its compiler drops barriers, so kernels that use local memory give wrong results.
+- "wrong": its exponential function has the base 2, so softmax gives wrong results.
 - "build": its compiler rejects every program.
 - "hang": its queue never finishes.
 """
@@ -22,7 +22,7 @@ from paramserver_kernels.device.device import DeviceContext
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 FAULT, NAME = "TEST_GPU_FAULT", "Faulty GPU"
-PREFIXES = {"wrong": "#undef barrier\n#define barrier(flags)\n", "build": "#error not supported\n"}
+PREFIXES = {"wrong": "#undef exp\n#define exp(x) exp2(x)\n", "build": "#error not supported\n"}
 
 
 def python_path(directory: Path) -> str:
