@@ -92,27 +92,26 @@ __kernel void copy_columns(
   }
 }
 
-/* Transpose a batch of matrices [rows, columns]. An item is one element of `to`. */
+/* Transpose a batch of matrices [rows, columns]. An item is one element of `to`, or on a GPU one
+ * tile of 16 x 16. */
 GROUP_KERNEL void transpose(
   const __global float *from, ulong from_off, __global float *to, ulong to_off, ulong rows,
   ulong columns, ulong items, int per_thread)
 {
 #if GPU
-  /* A work-group turns tiles of 16 x 16 in local memory, so that both reads and writes coalesce. Partial
-   * tiles make the tiles outnumber the work-groups. One column of padding avoids bank conflicts. */
+  /* A tile passes through local memory, so that both reads and writes coalesce. One column of padding
+   * avoids bank conflicts. */
   __local float tile[16][17];
-  const int x = get_local_id(0) % 16, y = get_local_id(0) / 16;
-  const ulong across = (columns + 15) / 16, down = (rows + 15) / 16, size = rows * columns;
-  for (ulong at = get_group_id(0); at < items / size * down * across; at += get_num_groups(0)) {
-    const ulong start = at / (down * across) * size;
-    const ulong row = at / across % down * 16, column = at % across * 16;
-    if (row + y < rows && column + x < columns)
-      tile[y][x] = from[from_off + start + (row + y) * columns + column + x];
-    barrier(CLK_LOCAL_MEM_FENCE);
-    if (row + x < rows && column + y < columns)
-      to[to_off + start + (column + y) * rows + row + x] = tile[x][y];
-    barrier(CLK_LOCAL_MEM_FENCE);
-  }
+  /* The id is narrowed first, because Intel's CPU runtime crashes if it is divided as a size_t. */
+  const int item = get_local_id(0), x = item % 16, y = item / 16;
+  const uint at = get_group_id(0), across = (columns + 15) / 16, down = (rows + 15) / 16;
+  const ulong start = at / (down * across) * rows * columns;
+  const ulong row = at / across % down * 16, column = at % across * 16;
+  if (row + y < rows && column + x < columns)
+    tile[y][x] = from[from_off + start + (row + y) * columns + column + x];
+  barrier(CLK_LOCAL_MEM_FENCE);
+  if (row + x < rows && column + y < columns)
+    to[to_off + start + (column + y) * rows + row + x] = tile[x][y];
 #else
   EACH_RUN(line, row, run, rows)
   {

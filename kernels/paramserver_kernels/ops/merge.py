@@ -19,6 +19,8 @@ from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
+TILE = 16
+"""The rows and columns that a GPU's work-group transposes. It must equal the size in merge.cl."""
 
 MAX_OPERANDS = 8
 """Maximum number of arrays that `combine` accepts."""
@@ -115,7 +117,9 @@ def transpose(engine: Engine, x: Array, out: Array) -> None:
         raise KernelError(f"transpose: expected shape [B,R,C], got {list(x.shape)}")
     batch, rows, columns = x.shape
     check_arrays("transpose", (x, x.shape), (out, (batch, columns, rows)))
-    engine.run(TRANSPOSE, (x, out), (rows, columns), items=x.size, grain=GRAIN)
+    tiles = x.shape[0] * -(-rows // TILE) * -(-columns // TILE)
+    items = x.size if engine.info.type == "cpu" else tiles
+    engine.run(TRANSPOSE, (x, out), (rows, columns), items=items, grain=GRAIN)
 
 
 def l2_normalize(engine: Engine, x: Array, out: Array) -> None:
@@ -241,7 +245,7 @@ COMBINE_GRADIENT = Operation(
 )
 COPY_COLUMNS = Operation.of(copy_columns_reference, _SOURCE, *_COLUMNS)
 TRANSPOSE = Operation.of(
-    transpose_reference, _SOURCE, np.uint64, np.uint64, group=WorkGroup(256, 256)
+    transpose_reference, _SOURCE, np.uint64, np.uint64, group=WorkGroup(TILE * TILE, 1)
 )
 L2_NORMALIZE = Operation.of(l2_normalize_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)
 L2_NORMALIZE_GRADIENT = Operation.of(
