@@ -126,8 +126,9 @@ def _cached_trial(
             subject = f"device {info} with this model"
             return probe.run_child(__name__, subject, arguments, on_progress, TRIAL_TIMEOUT)
 
-    layers = recipe.model.model_dump_json(exclude={"weights"})
-    weighted = recipe.train.class_weights is not None
+    # The data selects kernels too: unlike the recipe's section, `model.config` has its default loss.
+    layers = model.config.model_dump_json(exclude={"weights"})
+    weighted = recipe.train.class_weights is not None, dataset.manifest.weighted
     key = repr((layers, model.shape, model.layout, rows, weighted, config.memory))
     return probe.cached(info, [probe.kernel_source_hash(), key], since, run, TRIAL_TIMEOUT)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import pytest
 
 from nodes.builtin.data import load_dataset
@@ -78,6 +79,24 @@ def test_a_result_is_cached_for_its_driver_kernels_and_model(
     monkeypatch.setattr(probe, "kernel_source_hash", lambda: "changed")
     machine.choose()
     assert machine.tried.count(GPU.name) == 4
+
+
+def test_data_that_needs_other_kernels_does_not_inherit_a_result(
+    machine: Trials, tmp_path: Path
+) -> None:
+    x, labels = np.arange(40, dtype=np.float32).reshape(20, 2), np.arange(20) % 3
+    cases: list[tuple[str, dict[str, Any]]] = [
+        ("classification", {"y": labels}),
+        ("classification", {"y": labels, "sample_weight": 1 + x[:, 0]}),
+        ("regression", {"y": np.eye(3)[labels] + x[:, :1]}),  # the same shapes, but another loss
+    ]
+    for count, (task, arrays) in enumerate(cases, 1):
+        np.savez(path := tmp_path / f"{count}.npz", x=x, **arrays)
+        data = {"source": "npz", "path": str(path), "task": task}
+        model = {"layers": [{"type": "dense"}]}
+        recipe = parse_strict(Recipe, {"data": data, "model": model, "train": {"batch_size": 8}})
+        trial.choose_device(DeviceConfig(), recipe, load_dataset(recipe.data), print)
+        assert machine.tried.count(GPU.name) == count
 
 
 def test_a_slower_gpu_is_skipped_unless_it_is_named(machine: Trials) -> None:
