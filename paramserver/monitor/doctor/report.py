@@ -54,7 +54,7 @@ async def report_devices(device: str | None, output: Callable[[str], None]) -> i
     }
     try:
         write_atomic(Path(REPORT_FILE), json.dumps(document, indent=1).encode())
-        findings.ok(f"wrote {REPORT_FILE}")
+        findings.ok(f"wrote {REPORT_FILE}; nothing was sent, so please attach it to an issue")
     except NotReady as error:
         findings.problem(str(error))
     return findings.end()

@@ -8,6 +8,7 @@ import re
 import signal
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -21,6 +22,7 @@ from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
 from paramserver_kernels.verify import CHECKS
 from tests.harness import faulty_gpu
 from tests.harness.process import ROOT, Running, children_of, run, wait_for_exit
+from tests.unit.kernels.test_selection import CPU, GPU
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -187,6 +189,24 @@ async def test_what_was_measured_before_a_crash_is_shown(
     assert [line for line in printed if line.split() == ["matmul", "nn/1x1x1", "12.5"]]
     (problem,) = findings.problems
     assert problem.what.startswith("--device gpu failed in lstm: the process was killed by SIGABRT")
+
+
+async def test_a_report_with_a_crashed_gpu_has_a_problem_although_the_cpu_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = (
+        "import os, sys\nfrom paramserver.monitor.doctor.probe_process import ProbeChannel\n"
+        "channel = ProbeChannel()\n"
+        "if sys.argv[1] == '1':\n    channel.send(checking='attention')\n    os.abort()\n"
+        "channel.send(end=True, chosen='the GPU')\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", module(tmp_path, "crash", text))
+    monkeypatch.setattr(device_checks, "PROBE_MODULE", "crash")
+    monkeypatch.setattr(device_checks, "find_devices", AsyncMock(return_value=[CPU, GPU]))
+    assert await report_devices(None, lambda _: None) == 3
+    (problem,) = json.loads((tmp_path / REPORT_FILE).read_text())["problems"]
+    assert problem.startswith(f"device {GPU} failed in attention")
 
 
 async def test_probe_that_does_not_exit_is_killed(

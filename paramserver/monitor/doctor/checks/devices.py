@@ -75,7 +75,8 @@ async def check_devices(
 ) -> None:
     """Check ``device``, or all devices if it is None.
 
-    If ``records`` is given, every operation is checked, and each device's results are added to it.
+    If ``records`` is given, every operation is checked, and each device's results are added to it. A
+    device that fails to run is then always a problem, and otherwise only if no device works.
     """
     if device is not None:
         for reason in await _check_device(findings, device, f"--device {device}", records):
@@ -93,7 +94,7 @@ async def check_devices(
         ]
         some_work = not all(tried)
         for reason in (reason for reasons in tried for reason in reasons):
-            if some_work:
+            if some_work and records is None:
                 findings.note(f"skipped: {reason}")
             else:
                 findings.problem(reason)
