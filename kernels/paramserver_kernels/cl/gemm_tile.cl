@@ -84,6 +84,14 @@ static inline void TILES(
 #if PANEL == 16
     EACH_ROW(PREFETCH_OUT)
 #endif
+    /* The hardware does not predict the short rows of the next block of A. Each of a work-item's
+     * eight panels prefetches two of their 16 cache lines. */
+#define PREFETCH_A(i)                                                                              \
+  prefetch_l2(a##i + (size_t)BLOCK_M * k + (uint)column % BLOCK_N * 2);                            \
+  prefetch_l2(a##i + (size_t)BLOCK_M * k + (uint)column % BLOCK_N * 2 + 16);
+#if PANEL == 16 && !A_PACKED
+    EACH_ROW(PREFETCH_A)
+#endif
 
 #define FETCH(i, j) const float16 b##j = *(const float16 *)(b + j * 16);
 #define ADD(i, j) sum##i##_##j += value##i * b##j;

@@ -53,7 +53,7 @@ class Gemm:
 
     def __init__(self, device: DeviceContext) -> None:
         self.configs: Mapping[ShapeClass, TuningConfig] = {}
-        self._units = device.info.compute_units
+        self._device, self._units = device, device.info.compute_units
         self._gpu = None if device.info.type == "cpu" else GpuGemm(device)
         self._tile = register_tile(device)
         self._kernels: dict[GemmLayout, Kernel] = {}
@@ -119,7 +119,9 @@ class Gemm:
         """
         if config:
             return config.tiling(m, n, self._units, self._tile)
-        return best_tiling(layout, m, n, k, self._units, self._tile)
+        # One thread runs all work-items of a small product, and each would pack its inputs again.
+        units = 1 if self._device.should_run_inline(m * n * k / FMAS_PER_NS) else self._units
+        return best_tiling(layout, m, n, k, units, self._tile)
 
 
 def register_tile(device: DeviceContext) -> Tile:
