@@ -25,6 +25,7 @@ SPECS = [
     BagSpec(70),
     BagSpec(1, rank=8),
     BagSpec(3, rank=11),
+    BagSpec(9, rank=8),  # a unit's factors straddle the 64 work-items of a GPU's group
 ]
 
 

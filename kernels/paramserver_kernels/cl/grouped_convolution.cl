@@ -14,6 +14,54 @@
   const int low = shift < 0 ? (stride_x - 1 - shift) / stride_x : 0;                               \
   const int high = w > shift ? min(ow, (w - shift + stride_x - 1) / stride_x) : 0;
 
+#if GPU
+
+/* An item is one output element, so that adjacent work-items access adjacent columns. */
+__kernel void grouped_convolve(
+  const __global float *x, ulong x_off, const __global float *weights, ulong weights_off,
+  const __global float *bias, ulong bias_off, __global float *out, ulong out_off, GEOMETRY,
+  ulong items, int per_thread)
+{
+  const ulong item = get_global_id(0), plane = item / (oh * ow);
+  if (item >= items) return;
+  const int at = item - plane * (oh * ow), filter = plane % (groups * f);
+  const int top = at / ow * stride_y - pad_y, left = at % ow * stride_x - pad_x;
+  const __global float *from = x + x_off + plane / f * c * h * w;
+  const __global float *weight = weights + weights_off + (ulong)filter * c * kh * kw;
+  float sum = bias[bias_off + filter];
+  for (int channel = 0; channel < c; channel++, from += h * w)
+    for (int ky = 0; ky < kh; ky++)
+      for (int kx = 0; kx < kw; kx++, weight++) {
+        const int y = top + ky * dilation_y, column = left + kx * dilation_x;
+        if (y >= 0 && y < h && column >= 0 && column < w) sum += *weight * from[y * w + column];
+      }
+  out[out_off + item] = sum;
+}
+
+/* An item is one input element. */
+__kernel void grouped_convolve_backward_data(
+  const __global float *grad_output, ulong grad_output_off, const __global float *weights,
+  ulong weights_off, __global float *out, ulong out_off, GEOMETRY, ulong items, int per_thread)
+{
+  const ulong item = get_global_id(0), plane = item / (h * w);
+  if (item >= items) return;
+  const int at = item - plane * (h * w), channel = plane % c, group = plane / c % groups;
+  const __global float *from = grad_output + grad_output_off + plane / c * f * oh * ow;
+  const __global float *weight = weights + weights_off + ((ulong)group * f * c + channel) * kh * kw;
+  float sum = 0;
+  for (int ky = 0; ky < kh; ky++)
+    for (int kx = 0; kx < kw; kx++, weight++) {
+      const int top = at / w + pad_y - ky * dilation_y, left = at % w + pad_x - kx * dilation_x;
+      const int oy = top / stride_y, ox = left / stride_x;
+      if (top < 0 || top % stride_y || oy >= oh || left < 0 || left % stride_x || ox >= ow) continue;
+      for (ulong filter = 0; filter < f; filter++)
+        sum += weight[filter * c * kh * kw] * from[(filter * oh + oy) * ow + ox];
+    }
+  out[out_off + item] = sum;
+}
+
+#else
+
 /* An item is one output row. */
 __kernel void grouped_convolve(
   const __global float *x, ulong x_off, const __global float *weights, ulong weights_off,
@@ -72,6 +120,8 @@ __kernel void grouped_convolve_backward_data(
       }
   }
 }
+
+#endif
 
 /* An item is one weight. Each example is summed separately, which limits the rounding error. */
 GROUP_KERNEL void grouped_convolve_backward_filter(

@@ -4,7 +4,9 @@
  * indices[j] of `table`, which holds the rows[0] distinct rows of the minibatch.
  *
  * In a gradient kernel, item p owns the rows whose index is p modulo `items`, a power of two. It
- * scans all entries in order, so a row's sum needs neither atomics nor a sort.
+ * scans all entries in order, so a row's sum needs neither atomics nor a sort. On a GPU, a team
+ * shares the item (see team.cl). Column c of each row belongs to member c % TEAM alone, from its
+ * zeroing to its last addition, so the members need no barrier.
  */
 
 #define BAG_ARGUMENTS                                                                              \
@@ -14,7 +16,7 @@
 
 static inline void zero_own_rows(__global float *table, int rows, int n, int part, int parts)
 {
-  if (parts == 1) {
+  if (!GPU && parts == 1) {
     ulong at = 0;
     const ulong end = (ulong)rows * n;
     EACH_16(at, end) STORE16(table + at, (float16)0);
@@ -22,15 +24,15 @@ static inline void zero_own_rows(__global float *table, int rows, int n, int par
     return;
   }
   for (int row = part; row < rows; row += parts)
-    for (int x = 0; x < n; x++) table[(ulong)row * n + x] = 0;
+    EACH_SHARE(x, n) table[(ulong)row * n + x] = 0;
 }
 
-/* to += factor * from */
+/* to += factor * from, for this member's share of the columns. */
 static inline void add_scaled(__global float *to, const __global float *from, float factor, int n)
 {
-  int x = 0;
-  for (; x + 8 <= n; x += 8) STORE8(to + x, LOAD8(to + x) + factor * LOAD8(from + x));
-  for (; x < n; x++) to[x] += factor * from[x];
+  int x = MEMBER;
+  for (; !GPU && x + 8 <= n; x += 8) STORE8(to + x, LOAD8(to + x) + factor * LOAD8(from + x));
+  for (; x < n; x += TEAM) to[x] += factor * from[x];
 }
 
 static inline float sum_8(float8 v)
@@ -40,8 +42,8 @@ static inline float sum_8(float8 v)
 }
 
 /* An item is one example. A row is `units` weights, then `units` vectors of `rank` factors. The
- * first `pad` outputs are 0. */
-__kernel void embedding_bag(
+ * first `pad` outputs are 0. Only member u % TEAM accesses the output of unit u. */
+GROUP_KERNEL void embedding_bag(
   BAG_ARGUMENTS, const __global float *table, ulong table_off, const __global float *bias,
   ulong bias_off, __global float *sums, ulong sums_off, __global float *out, ulong out_off,
   int units, int rank, int pad, int mean, int has_bias, ulong items, int per_thread)
@@ -49,19 +51,28 @@ __kernel void embedding_bag(
   APPLY_BAG_OFFSETS;
   table += table_off;
   const ulong n = (ulong)units * (1 + rank);
-  EACH_ITEM(item)
+  EACH_TEAM_ITEM(item)
   {
-    const int first = indptr[item], end = indptr[item + 1];
+    /* The ids of a warm-up launch are not initialized. */
+    const int first = items ? indptr[item] : 0, end = items ? indptr[item + 1] : 0;
     const float scale = mean && end > first ? 1.0f / (end - first) : 1.0f;
     __global float *to = out + out_off + item * (pad + units) + pad;
-    for (int x = -pad; x < 0; x++) to[x] = 0;
-    int x = 0;
-    for (; x + 8 <= units; x += 8) {
+    EACH_SHARE(x, pad) to[x - pad] = 0;
+    /* A few units would leave most members idle, so they share the entries instead. */
+    const int narrow_units = GPU && units < 8 ? units : 0;
+    for (int unit = 0; unit < narrow_units; unit++) {
+      float sum = 0;
+      EACH_SHARE(j, end - first) sum += values[first + j] * table[indices[first + j] * n + unit];
+      sum = TEAM_SUM(sum);
+      if (MEMBER == unit) to[unit] = scale * sum;
+    }
+    int x = narrow_units + MEMBER;
+    for (; !GPU && x + 8 <= units; x += 8) {
       float8 sum = 0;
       for (int j = first; j < end; j++) sum += values[j] * LOAD8(table + indices[j] * n + x);
       STORE8(to + x, scale * sum);
     }
-    for (; x < units; x++) {
+    for (; x < units; x += TEAM) {
       float sum = 0;
       for (int j = first; j < end; j++) sum += values[j] * table[indices[j] * n + x];
       to[x] = scale * sum;
@@ -69,11 +80,12 @@ __kernel void embedding_bag(
     if (has_bias) add_scaled(to, bias + bias_off, 1.0f, units);
     /* Each entry is multiplied by the sum of the earlier ones: unlike the usual difference of
      * squares, this does not cancel. */
-    for (int unit = 0; rank && unit < units; unit++) {
+    const int factored_units = rank ? units : 0;
+    for (int unit = 0; unit < factored_units; unit++) {
       const __global float *factors = table + units + (ulong)unit * rank;
       __global float *saved = sums + sums_off + (item * units + unit) * rank;
       float total = 0;
-      for (x = 0; x + 8 <= rank; x += 8) {
+      for (x = MEMBER; !GPU && x + 8 <= rank; x += 8) {
         float8 sum = 0, pairs = 0;
         for (int j = first; j < end; j++) {
           const float8 v = values[j] * LOAD8(factors + indices[j] * n + x);
@@ -83,7 +95,7 @@ __kernel void embedding_bag(
         STORE8(saved + x, sum);
         total += sum_8(pairs);
       }
-      for (; x < rank; x++) {
+      for (; x < rank; x += TEAM) {
         float sum = 0, pairs = 0;
         for (int j = first; j < end; j++) {
           const float v = values[j] * factors[indices[j] * n + x];
@@ -93,12 +105,13 @@ __kernel void embedding_bag(
         saved[x] = sum;
         total += pairs;
       }
-      to[unit] += total;
+      total = TEAM_SUM(total);
+      if (MEMBER == unit % TEAM) to[unit] += total;
     }
   }
 }
 
-__kernel void embedding_bag_gradient(
+GROUP_KERNEL void embedding_bag_gradient(
   BAG_ARGUMENTS, const __global float *table, ulong table_off, const __global float *sums,
   ulong sums_off, const __global float *grad_output, ulong grad_output_off,
   __global float *grad_table, ulong grad_table_off, __global float *grad_bias, ulong grad_bias_off,
@@ -109,18 +122,19 @@ __kernel void embedding_bag_gradient(
   grad_table += grad_table_off;
   const ulong n = (ulong)units * (1 + rank);
   const int mask = items - 1;
-  EACH_ITEM(item)
+  if (!items) return;
+  EACH_TEAM_ITEM(item)
   {
     const int part = item;
     const bool sums_bias = has_bias && part == 0;
     zero_own_rows(grad_table, rows[rows_off], n, part, items);
-    for (int x = 0; sums_bias && x < units; x++) grad_bias[grad_bias_off + x] = 0;
+    if (sums_bias) EACH_SHARE(x, units) grad_bias[grad_bias_off + x] = 0;
     for (int b = 0; b < examples; b++) {
       const int first = indptr[b], end = indptr[b + 1];
       const float scale = mean && end > first ? 1.0f / (end - first) : 1.0f;
       const __global float *from = grad_output + grad_output_off + (ulong)b * (pad + units) + pad;
       if (sums_bias) add_scaled(grad_bias + grad_bias_off, from, 1.0f, units);
-      if (n == 1) { /* linear and logistic regression */
+      if (!GPU && n == 1) { /* linear and logistic regression */
         const float grad = from[0];
         for (int j = first; j < end; j++)
           if ((indices[j] & mask) == part) grad_table[indices[j]] += scale * values[j] * grad;
@@ -131,15 +145,16 @@ __kernel void embedding_bag_gradient(
         const float value = values[j];
         add_scaled(grad_table + indices[j] * n, from, scale * value, units);
         for (int unit = 0; rank && unit < units; unit++) {
-          const ulong at = indices[j] * n + units + (ulong)unit * rank;
+          const ulong column = units + (ulong)unit * rank, at = indices[j] * n + column;
           const __global float *sum = sums + sums_off + ((ulong)b * units + unit) * rank;
           const float factor = value * from[unit];
-          int x = 0;
-          for (; x + 8 <= rank; x += 8) {
+          int x = (TEAM + MEMBER - column % TEAM) % TEAM;
+          for (; !GPU && x + 8 <= rank; x += 8) {
             const float8 others = LOAD8(sum + x) - value * LOAD8(table + at + x);
             STORE8(grad_table + at + x, LOAD8(grad_table + at + x) + factor * others);
           }
-          for (; x < rank; x++) grad_table[at + x] += factor * (sum[x] - value * table[at + x]);
+          for (; x < rank; x += TEAM)
+            grad_table[at + x] += factor * (sum[x] - value * table[at + x]);
         }
       }
     }
@@ -174,7 +189,7 @@ GROUP_KERNEL void sparse_embedding(
   }
 }
 
-__kernel void sparse_embedding_gradient(
+GROUP_KERNEL void sparse_embedding_gradient(
   BAG_ARGUMENTS, const __global float *grad_output, ulong grad_output_off,
   __global float *grad_table, ulong grad_table_off, int examples, int length, int n, ulong items,
   int per_thread)
@@ -182,7 +197,8 @@ __kernel void sparse_embedding_gradient(
   APPLY_BAG_OFFSETS;
   grad_table += grad_table_off;
   const int mask = items - 1;
-  EACH_ITEM(item)
+  if (!items) return;
+  EACH_TEAM_ITEM(item)
   {
     const int part = item;
     zero_own_rows(grad_table, rows[rows_off], n, part, items);

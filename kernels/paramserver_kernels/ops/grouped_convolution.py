@@ -5,7 +5,6 @@ Howard et al. 2017, "MobileNets". Shapes are PyTorch's: x[B,C,H,W], weights[F,C/
 out[B,F,OH,OW]. The number of groups follows from them. No arrays may overlap.
 """
 
-import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -27,22 +26,21 @@ def grouped_convolve(
 ) -> None:
     """Compute the convolution of `x` plus `bias[F]`."""
     check_arrays("grouped_convolve", (bias, weights.shape[:1]))
-    _run(engine, FORWARD, (x, weights, bias, out), (x, weights, out), window, out.shape[:3])
+    _run(engine, FORWARD, (x, weights, bias, out), (x, weights, out), window)
 
 
 def grouped_convolve_backward_data(
     engine: Engine, grad_output: Array, weights: Array, out: Array, window: Window
 ) -> None:
     """Compute the gradient with respect to the input into out[B,C,H,W]."""
-    roles = (out, weights, grad_output)
-    _run(engine, BACKWARD_DATA, (grad_output, weights, out), roles, window, out.shape[:3])
+    _run(engine, BACKWARD_DATA, (grad_output, weights, out), (out, weights, grad_output), window)
 
 
 def grouped_convolve_backward_filter(
     engine: Engine, x: Array, grad_output: Array, out: Array, window: Window
 ) -> None:
     """Compute the gradient with respect to the weights into `out`, in a fixed order."""
-    _run(engine, BACKWARD_FILTER, (x, grad_output, out), (x, out, grad_output), window, out.shape)
+    _run(engine, BACKWARD_FILTER, (x, grad_output, out), (x, out, grad_output), window)
 
 
 def _run(
@@ -51,12 +49,11 @@ def _run(
     arrays: tuple[Array, ...],
     roles: tuple[Array, Array, Array],
     window: Window,
-    item_axes: tuple[int, ...],
 ) -> None:
     """Validate the shapes of a grouped convolution, and enqueue one of its passes.
 
-    `arrays` are the kernel's arguments. `roles` are the three arrays that have the shapes of the
-    forward pass's input, weights and output, in that order.
+    `arrays` are the kernel's arguments, of which it writes the last. `roles` are the three arrays that
+    have the shapes of the forward pass's input, weights and output, in that order.
     """
     x, weights, y = roles
     check_float32(operation.name, *roles)
@@ -79,7 +76,9 @@ def _run(
     )
     sizes = (batch, groups, per_group, filters // groups, height, width, *output_size)
     scalars = (*sizes, *window.size, *window.stride, *window.padding, *window.dilation)
-    items, work = math.prod(item_axes), y.size * per_group * window.taps
+    items, work = arrays[-1].size, y.size * per_group * window.taps
+    if engine.info.type == "cpu" and operation is not BACKWARD_FILTER:
+        items //= arrays[-1].shape[3]  # a CPU computes a whole row with vector instructions
     engine.run(operation, arrays, scalars, items=items, grain=-(-GRAIN * items // work), work=work)
 
 

@@ -10,6 +10,7 @@ If an output has more columns than there are units, its first columns are filled
 unit z thus gives the logits (0, z) of two classes, and the softmax of the second is sigmoid(z).
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -28,11 +29,11 @@ from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum multiply-adds per work-item on a CPU (the grain size)."""
-COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, GPU_PARTS = 32, 16, 1024
-"""The limits on the number of work-items (parts) that compute a table's gradient.
+COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, GPU_PARTS = 32, 16, 256
+"""The limits on the number of work-groups (parts) that compute a table's gradient.
 
-Every work-item scans all entries of the minibatch. On a CPU, using several pays off only if the table's
-rows are wide.
+Every work-group scans all entries of the minibatch. On a CPU, using several pays off only if the
+table's rows are wide.
 """
 
 
@@ -192,9 +193,9 @@ def _work(bags: Bags, table: Array) -> int:
 
 
 def _parts(engine: Engine, table: Array) -> int:
-    """Return the number of work-items that compute a table's gradient, which is a power of two.
+    """Return the number of work-groups that compute a table's gradient, which is a power of two.
 
-    The number does not affect the result, because each row of the table is summed by one work-item.
+    The number does not affect the result, because each element is summed by one work-item.
     """
     rows, columns = table.shape
     on_cpu = min(columns // COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, engine.info.compute_units)
@@ -414,16 +415,13 @@ def interactions_gradient_reference(
     out[...] = grad_output[:, None, pad:, None] * (x.sum(axis=1, keepdims=True) - x)
 
 
-_SOURCE = "sparse.cl"
-EMBEDDING_BAG = Operation.of(embedding_bag_reference, _SOURCE, *[np.int32] * 5)
-EMBEDDING_BAG_GRADIENT = Operation.of(embedding_bag_gradient_reference, _SOURCE, *[np.int32] * 6)
-SPARSE_EMBEDDING = Operation.of(
-    sparse_embedding_reference, _SOURCE, *[np.int32] * 2, group=TEAM_PER_ROW
-)
-SPARSE_EMBEDDING_GRADIENT = Operation.of(
-    sparse_embedding_gradient_reference, _SOURCE, *[np.int32] * 3
-)
-INTERACTIONS = Operation.of(interactions_reference, _SOURCE, *[np.int32] * 4, group=TEAM_PER_ROW)
-INTERACTIONS_GRADIENT = Operation.of(
-    interactions_gradient_reference, _SOURCE, *[np.int32] * 4, group=TEAM_PER_ROW
-)
+def _operation(reference: Callable[..., None], scalars: int) -> Operation:
+    return Operation.of(reference, "sparse.cl", *[np.int32] * scalars, group=TEAM_PER_ROW)
+
+
+EMBEDDING_BAG = _operation(embedding_bag_reference, 5)
+EMBEDDING_BAG_GRADIENT = _operation(embedding_bag_gradient_reference, 6)
+SPARSE_EMBEDDING = _operation(sparse_embedding_reference, 2)
+SPARSE_EMBEDDING_GRADIENT = _operation(sparse_embedding_gradient_reference, 3)
+INTERACTIONS = _operation(interactions_reference, 4)
+INTERACTIONS_GRADIENT = _operation(interactions_gradient_reference, 4)
