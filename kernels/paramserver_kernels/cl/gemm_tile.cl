@@ -52,7 +52,9 @@ static inline void TILES(
 #define POINTER(i) const TILE_A float *a##i = a + (size_t)row * k + (size_t)k_first * TILE_ROWS + i;
 #define A_STEP TILE_ROWS
 #else
-#define POINTER(i) const TILE_A float *a##i = a + (size_t)min(row + i, m - 1) * k + k_first;
+    /* Up to 4 remaining rows get a tile of 4, so a higher tile always has its first 5 rows. */
+#define ROW(i) (TILE_ROWS > 4 && i < 5 ? row + i : min(row + i, m - 1))
+#define POINTER(i) const TILE_A float *a##i = a + (size_t)ROW(i) * k + k_first;
 #define A_STEP 1
 #endif
     EACH_ROW(POINTER)
@@ -90,7 +92,7 @@ static inline void TILES(
   prefetch_l2(a##i + (size_t)BLOCK_M * k + (uint)column % BLOCK_N * 2);                            \
   prefetch_l2(a##i + (size_t)BLOCK_M * k + (uint)column % BLOCK_N * 2 + 16);
 #if PANEL == 16 && !A_PACKED
-    EACH_ROW(PREFETCH_A)
+    if (k > BLOCK_K) { EACH_ROW(PREFETCH_A) }
 #endif
 
 #define FETCH(i, j) const float16 b##j = *(const float16 *)(b + j * 16);

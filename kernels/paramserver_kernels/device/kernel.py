@@ -139,7 +139,7 @@ class RecordedLaunches:
             gate = device.gate(queue) if len(launches) > 1 else None
             wait_for = None if gate is None else [gate]
             try:
-                for kernel, grid, group, *_ in launches:
+                for kernel, grid, group, _, _ in launches:
                     device.last_event = enqueue(queue, kernel, grid, group, None, wait_for)
                     wait_for = None
             finally:
