@@ -37,6 +37,7 @@ _IRREPRODUCIBLE = frozenset(
 )
 _LOSSLESS_CASTS = frozenset({"double", "varchar", "text"})
 _EVERY_NAME = "*"
+_SOURCE_ROW = "paramserver_source_row"
 _FILE_ADVICE = f"read the table {MAIN_TABLE}, and other files by name, as in JOIN 'customers.csv'"
 
 
@@ -150,14 +151,17 @@ class Query:
                         if values[name].type == cells.TIMESTAMP:
                             values[name] = values[name].cast(cells.INSTANT)
                     spool.append(pa.record_batch(values))
+                repeats = self._options.inference and rows == given and self._repeats(connection)
             except duckdb.PermissionException:
                 raise DataError(f"data.sql: cannot open files itself: {_FILE_ADVICE}") from None
             except duckdb.Error as error:
                 raise DataError(f"data.sql: {database.summarize(error)}") from None
         restored = ordered not in (None, self._sql)
-        self.keeps_rows = rows == given and (restored or not any(map(_may_reorder, self._nodes)))
-        if self._options.keep_empty_rows and (rows != given or ordered is None):  # in prediction
+        same_rows = rows == given and not repeats
+        self.keeps_rows = same_rows and (restored or not any(map(_may_reorder, self._nodes)))
+        if self._options.keep_empty_rows and (not same_rows or ordered is None):  # in prediction
             problem = "an order that only ORDER BY would fix"
+            problem = "some rows in place of others" if repeats else problem
             problem = problem if rows == given else f"{pluralize(rows, 'row')} instead of {given:,}"
             self.unusual.append(f"the predictions are for the query's result, which has {problem}")
         return names, spool
@@ -172,6 +176,11 @@ class Query:
         has_order = any(one["type"] == "ORDER_MODIFIER" for one in select["modifiers"])
         if has_order or not any(map(_may_reorder, self._nodes)):
             return self._sql
+        return self._ordered_by_rowid(connection)
+
+    def _ordered_by_rowid(self, connection: duckdb.DuckDBPyConnection) -> str | None:
+        """Return the query with an ORDER BY on the row numbers of ``main``, if it can have one."""
+        [select] = (node["node"] for node in self._nodes[0]["statements"])
         if "rowid" not in map(str.lower, self.main.names):  # such a column hides DuckDB's own
             for node in _nodes(select.get("from_table")):
                 if node.get("table_name", "").lower() == MAIN_TABLE:
@@ -181,6 +190,27 @@ class Query:
                         connection.sql(query)
                         return query
         return None
+
+    def _repeats(self, connection: duckdb.DuckDBPyConnection) -> bool:
+        """Return True if the result is known to have fewer distinct rows of ``main`` than rows.
+
+        The number of rows does not show that. For example, a join that finds no match for the first of
+        three rows and two matches for the last returns the rows 1, 2 and 2.
+        """
+        may_repeat = any(
+            node.get("type") == "JOIN" or node.get("function_name") in ("unnest", "unlist")
+            for node in self._nodes
+        )
+        if not may_repeat or (ordered := self._ordered_by_rowid(connection)) is None:
+            return False
+        tree = _parse(ordered)[0]
+        select = tree["statements"][0]["node"]
+        [order] = select["modifiers"].pop()["orders"]
+        select["select_list"].append({**order["expression"], "alias": _SOURCE_ROW})
+        document = database.literal(json.dumps(tree))
+        [(query,)] = connection.sql(f"SELECT json_deserialize_sql({document})").fetchall()
+        count = f"SELECT count(DISTINCT {_SOURCE_ROW}) < count(*) FROM ({query})"
+        return connection.sql(count).fetchall() == [(True,)]
 
     def _check_zones(self, data: ParsedRows) -> None:
         """Fill in `date_zones` and `unusual`: `hour(time)` hides a change of zone from the pipeline."""

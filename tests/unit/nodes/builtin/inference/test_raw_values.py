@@ -305,6 +305,26 @@ def test_the_predictions_for_a_query_line_up_with_the_rows(
         np.testing.assert_allclose(found, expected[rows])
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT x, y FROM data JOIN (VALUES (1), (2), (2)) AS other(x) USING (x)",
+        "SELECT x, y, unnest(range(x)) AS copy FROM data",
+    ],
+    ids=["join", "unnest"],
+)
+def test_a_query_that_drops_and_repeats_equally_many_rows_does_not_line_up(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], query: str
+) -> None:
+    model = build_model(tmp_path, csv_text({"x": np.arange(40) / 3, "y": Y}), **REGRESSION)
+    rows, options = {"x": [0, 1, 2], "y": [1, 2, 3]}, dict[str, Any](sql=query, device="numpy")
+    model.predict(rows, sql=query)
+    assert "some rows in place of others" in capsys.readouterr().err
+    with pytest.raises(DataError, match="sample_weight"):
+        paramserver.evaluate(model, rows, sample_weight=[1, 2, 3], **options)
+    paramserver.evaluate(model, rows | {"x": [1, 1, 1]}, sample_weight=[1, 2, 3], **options)
+
+
 def test_a_window_keeps_the_order_of_predictions(tmp_path: Path) -> None:
     query = "SELECT count(*) OVER (ORDER BY day) AS so_far, y FROM data"
     model = build_model(tmp_path, csv_text({"day": range(40), "y": Y}), sql=query, **REGRESSION)
