@@ -125,7 +125,8 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
 
     Args:
         batches: At least one pair of features [rows, …] and labels [rows] or targets [rows, …]. The
-            iterable is read once, and any error that it raises propagates unchanged.
+            iterable is read once, and any error that it raises propagates unchanged. Targets that are
+            data frames are matched by their columns' names.
         path: The file to create. Its directory needs free space of twice the data's size.
 
     Returns:
@@ -146,10 +147,14 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
                 )
                 for name in "xy"
             )
+        names: tuple[str, ...] = ()
         for number, batch in enumerate(batches):
             where = f"minibatch {number}"
             features, labels = _to_arrays(batch, where)
             if len(features):
+                own = _column_names(batch[1])
+                names = names or own
+                labels = order_columns(NamedArray(f"data: y of {where}", labels), own, names).values
                 with writing(path):
                     x.append(features, where)
                     y.append(labels, where)
@@ -158,6 +163,9 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
         with writing(path), zipfile.ZipFile(path, "x") as archive:
             x.copy_to(archive)
             y.copy_to(archive)
+            if names:
+                with archive.open(f"{Y_NAMES}.npy", "w") as member:
+                    npy.write_array(member, np.array(names))
     return {"data.source": "npz", "data.path": str(path)}
 
 

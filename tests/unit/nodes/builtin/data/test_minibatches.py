@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from nodes.builtin.data.arrays.npz import Y_NAMES
 from nodes.builtin.data.arrays.saving import write_minibatches
 from nodes.builtin.data.readers.in_memory import is_batched
 from nodes.builtin.data.readers.numpy_files import read_npz
@@ -30,6 +31,15 @@ def test_minibatches_are_concatenated_with_a_common_dtype(tmp_path: Path) -> Non
     np.testing.assert_array_equal(arrays["x"], np.concatenate([X, X[:3] + 0.5]))
     assert arrays["y"].tolist() == ["a", "b", "a", "b", "longer", "longer", "longer"]
     assert [path.name for path in tmp_path.iterdir()] == ["data.npz"]
+
+
+def test_targets_are_matched_by_name(tmp_path: Path) -> None:
+    y = pd.DataFrame({"rent": [1.0] * 4, "area": [2.0] * 4})
+    write_minibatches([(X, y), (X, y[["area", "rent"]])], tmp_path / "data.npz")
+    arrays = read_npz(tmp_path / "data.npz", ["y", Y_NAMES])
+    assert (arrays["y"].tolist(), arrays[Y_NAMES].tolist()) == ([[1, 2]] * 8, ["rent", "area"])
+    with pytest.raises(DataError, match=r"minibatch 1 .*'size'"):
+        write_minibatches([(X, y), (X, y.rename(columns={"area": "size"}))], tmp_path / "bad.npz")
 
 
 def test_memory_does_not_grow_with_a_stream_that_reuses_its_buffer(tmp_path: Path) -> None:
