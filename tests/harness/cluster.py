@@ -112,7 +112,7 @@ class Cluster:
     async def another_driver(self) -> AsyncIterator[Cluster]:
         """Start another peer, and yield a view of the cluster in which that peer drives runs."""
         config, join = self.host.config, self.host.address
-        peer = Peer(config, new_identity("driver"), SECRET, join=join, candidate=False)
+        peer = Peer(config, new_identity(None, "driver"), SECRET, join=join, candidate=False)
         async with peer.running():
             yield replace(self, host=peer)
 
