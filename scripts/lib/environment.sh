@@ -177,8 +177,8 @@ ensure_device() {
   missing=$(missing_linker_packages)
   # shellcheck disable=SC2086 # one package per word
   if [[ -z $missing ]] || apt_install $missing; then
-    [[ -e $venv/.device-works ]] || probe_device || { apt_install pocl-opencl-icd && probe_device; } &&
-      return
+    [[ -e $venv/.device-works ]] || probe_device ||
+      { [[ $OSTYPE == linux* ]] && apt_install pocl-opencl-icd && probe_device; } && return
   elif probe_device; then
     return # a GPU needs no linker
   fi

@@ -18,8 +18,11 @@ def main() -> int:
     except DeviceError as error:
         print(error)
         return 3
+    if info.type == "numpy":
+        print("pip has no CPU device for this platform")
+        return 3
     print(info)
-    return 3 if info.type == "numpy" else 0
+    return 0
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ DEVICE_TYPES = ("gpu", "cpu", "accelerator")
 """The device types, in the order in which `device.select = "auto"` prefers them."""
 ALL = "all"
 """The selector that asks for one worker per GPU. A single process treats it like "auto"."""
+NO_GPU_HINT = "a GPU appears only if its vendor's OpenCL driver is installed"
 
 
 def select_device(
@@ -34,9 +35,9 @@ def select_device(
 
     Args:
         select: "auto" prefers a GPU, then a CPU device, then any other, and falls back to NumPy only
-            if there is no device and no PoCL wheel (anything but Linux on x86-64). Otherwise an index
-            into `devices()`, a type ("cpu", "gpu", "accelerator"), "numpy", or a substring of a
-            device or platform name.
+            if no CPU device is installed and pip has none (anything but Linux on x86-64). Otherwise an
+            index into `devices()`, a type ("cpu", "gpu", "accelerator"), "numpy", or a substring
+            of a device or platform name.
         target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
         on_progress: Called with a message about each slow probe and each skipped device.
 
@@ -51,22 +52,26 @@ def select_device(
     matches = _matching(available, selector)
     if available and not matches:
         choices = "; ".join(str(info) for info in available)
+        types = dict.fromkeys(info.type for info in available)
+        names = ", ".join(f'"{name}"' for name in ("auto", ALL, *types, "numpy"))
+        hint = "" if "gpu" in types else f"; {NO_GPU_HINT}"
         raise DeviceError(
-            f"device.select = {select!r} matches no device: use one of {choices}; "
-            'or "auto", "all", "cpu", "gpu", "numpy"'
+            f"device.select = {select!r} matches no device: use one of {choices}; or {names}{hint}"
         )
     start_time = time.time()
     working, failed = _probe_all(matches, on_progress)
-    if matches and not working:  # cached failures may be stale: probe again
+    lacks_cpu = pocl_wheel_unavailable() and not _matching(available, "cpu")
+    may_use_numpy = lacks_cpu and selector in ("auto", ALL)
+    if matches and not working and not may_use_numpy:  # cached failures may be stale: probe again
         working, failed = _probe_all(matches, on_progress, start_time)
-    if working:
-        for info, result in failed:
-            on_progress(f"skipping device {info}, which failed its self-test: {result.reason}")
-        best, result = working[0]
-        return replace(best, width=result.width)
-    if not available and selector in ("auto", ALL) and pocl_wheel_unavailable():
+    if not working and not may_use_numpy:
+        raise DeviceError(_no_device_message(select, failed))
+    for info, result in failed:
+        on_progress(f"skipping device {info}, which failed its self-test: {result.reason}")
+    if not working:
         return numpy_device()
-    raise DeviceError(_no_device_message(select, failed))
+    best, result = working[0]
+    return replace(best, width=result.width)
 
 
 def select_cpu(select: str = "auto", target: str | None = None) -> DeviceInfo:

@@ -84,6 +84,24 @@ def test_unknown_selector_lists_devices(three: Machine, select: str) -> None:
         three.select_device(select)
 
 
+def test_a_missing_gpu_suggests_its_driver(machine: Machine) -> None:
+    machine.devices = [CPU]
+    with pytest.raises(DeviceError, match=r'"cpu", "numpy".*driver'):
+        machine.select_device("gpu")
+
+
+def test_a_mac_with_a_broken_gpu_uses_numpy_unless_the_gpu_is_named(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(selection, "pocl_wheel_unavailable", lambda: True)
+    machine.devices, machine.probes[GPU] = [GPU], BAD
+    assert machine.select_device("auto").type == "numpy"
+    (line,) = machine.messages
+    assert BAD.reason in line
+    with pytest.raises(DeviceError, match=BAD.reason):
+        machine.select_device("gpu")
+
+
 def test_failing_device_is_skipped_and_reported(three: Machine) -> None:
     three.probes[GPU] = BAD
     assert three.select_device("auto") == CPU
