@@ -42,6 +42,9 @@ async def report_devices(device: str | None, output: Callable[[str], None]) -> i
     findings, records = Findings(output), list[DeviceRecord]()
     output("Devices (with a cold kernel cache, each takes a few minutes)")
     await check_devices(findings, device, records)
+    if device is not None and not records[0].device:  # a typo must not replace a good report
+        findings.note(f"{REPORT_FILE} was not written; without --device, it covers every device")
+        return findings.end()
     document = {
         "version": FORMAT_VERSION,
         "paramserver": __version__,

@@ -90,6 +90,15 @@ async def test_report_quotes_a_compiler_without_its_paths(
     assert "/" not in text
 
 
+async def test_a_mistyped_device_keeps_an_earlier_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / REPORT_FILE).write_text("earlier")
+    assert await report_devices("abacus", lambda _: None) == 3
+    assert (tmp_path / REPORT_FILE).read_text() == "earlier"
+
+
 async def test_one_device_can_be_chosen() -> None:
     printed: list[str] = []
     await device_checks.check_devices(Findings(printed.append), "numpy")

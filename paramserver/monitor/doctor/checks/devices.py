@@ -15,6 +15,7 @@ from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.probe_process import start_probe
 from paramserver_kernels.device.discovery import INSTALL_HINT, pocl_wheel_unavailable
 from paramserver_kernels.device.probe import PROBE_TIMEOUT, faulty_driver_hint
+from paramserver_kernels.device.selection import NO_GPU_HINT
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.measure import Measurement
 from paramserver_kernels.verify import CHECKS, TOLERANCE
@@ -100,6 +101,8 @@ async def check_devices(
                 findings.problem(reason)
         if some_work and len(devices) > 1:
             await _report_default_device(findings)
+        if all(info.type != "gpu" for info in devices):
+            findings.note(f"no GPU found; {NO_GPU_HINT}")
     elif pocl_wheel_unavailable():
         findings.note(f"no OpenCL device: {no_device_hint()}; falling back to numpy")
         for reason in await _check_device(findings, "numpy", "numpy", records):
@@ -127,7 +130,10 @@ async def _report_default_device(findings: Findings) -> None:
     except NotReady as error:
         message = {"error": str(error)}
     if "chosen" in message:
-        findings.ok(f'device.select = "auto" prefers {message["chosen"]}')
+        findings.note(
+            f'device.select = "auto" tries {message["chosen"]} first; a GPU trains a model only if '
+            "it computes a trial step correctly, and faster than the CPU"
+        )
     else:
         findings.problem(f"no device could be selected: {message['error']}")
 
@@ -156,9 +162,9 @@ async def _check_device(
         findings.table(measurement_rows(record.measurements), "<<>>>")
     if record.wrong:
         (check, reason), *others = record.wrong.items()
-        also = f"; also wrong: {', '.join(dict(others))}" if others else ""
+        also = f"; also failed: {', '.join(dict(others))}" if others else ""
         findings.problem(
-            f"{name} gives incorrect results: {check}: {reason}{also}",
+            f"{name} fails the check {check}: {reason}{also}",
             "update its driver, or choose another device with device.select",
         )
     elif not record.failure:
@@ -170,7 +176,7 @@ def _record_message(findings: Findings, record: DeviceRecord, message: dict[str,
     """Add a message of the probe process to a device's record, and show the progress."""
     if "device" in message:
         record.device, info = message["device"], DeviceInfo(**message["device"])
-        findings.ok(f"{info}, driver {info.driver}; kernels ready in {message['seconds']:.1f} s")
+        findings.ok(f"{info}, driver {info.driver}; opened in {message['seconds']:.1f} s")
     elif "measurement" in message:
         record.measurements.append(Measurement(**message["measurement"]))
     elif "checked" in message:

@@ -27,7 +27,9 @@ def installed(name: str) -> str | None:
 def machine() -> str:
     """Return the operating system, CPU architecture and x86-64 microarchitecture level."""
     level = host_isa_level()
-    return f"{platform.system()} {platform.machine()}{f', {level}' if level else ''}"
+    # Apple's OpenCL driver is a part of macOS, so that system's release identifies it.
+    system = f"macOS {release}" if (release := platform.mac_ver()[0]) else platform.system()
+    return f"{system} {platform.machine()}{f', {level}' if level else ''}"
 
 
 def check_versions(findings: Findings) -> None:
