@@ -14,6 +14,12 @@
 #define max(x, y) ((x) < (y) ? (y) : (x))
 #endif
 
+/* The kernels for CPUs are vectorized by hand. Without this hint, Intel's runtime also vectorizes
+ * them across work-items, and takes more than a minute to compile attention instead of a second. */
+#if LANES == 16
+#define __kernel __kernel __attribute__((vec_type_hint(float16)))
+#endif
+
 typedef float16 unaligned16 __attribute__((aligned(4)));
 typedef float8 unaligned8 __attribute__((aligned(4)));
 typedef float4 unaligned4 __attribute__((aligned(4)));
