@@ -85,7 +85,11 @@ def test_matches_float64(engine: Engine, shape: tuple[int, int, int, int], maske
         )
 
 
-@pytest.mark.parametrize("shape", [(1, 1, 3, 32), (75, 4, 5, 96)], ids=str)
+@pytest.mark.parametrize(
+    "shape",
+    [(1, 1, 3, 32), (7, 2, 3, 32), pytest.param((75, 4, 5, 96), marks=pytest.mark.heavy)],
+    ids=str,
+)
 def test_whole_sequences_equal_single_steps(
     engine: Engine, shape: tuple[int, int, int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
