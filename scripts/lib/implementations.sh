@@ -12,8 +12,8 @@ intel="$venv/intel-opencl"
 test_older_cpus() {
   local levels level
   levels=$("$venv/bin/python" -c '
-from paramserver_kernels.device.target_cpu import LEVELS, host_isa_level
-names = list(LEVELS)
+from paramserver_kernels.device.target_cpu import ISA_LEVELS, host_isa_level
+names = list(ISA_LEVELS)
 print(*names[: names.index(host_isa_level())] if host_isa_level() else "")') || return
   [[ -n $levels ]] || skip_stage 'older CPUs: PoCL has no target below this CPU'
   for level in $levels; do
