@@ -176,8 +176,11 @@ def run_lstm(engine: Engine, make: Callable[..., Array]) -> list[Array]:
 @pytest.mark.parametrize(
     "family",
     [
-        *(run_losses, run_rows, run_normalize, run_random, run_reductions, run_sequences),
-        *(pytest.param(family, marks=pytest.mark.heavy) for family in (run_images, run_lstm)),
+        *(run_losses, run_rows, run_normalize, run_random, run_reductions),
+        *(
+            pytest.param(family, marks=pytest.mark.heavy)
+            for family in (run_images, run_sequences, run_lstm)
+        ),
     ],
 )
 def test_results_are_independent_of_compute_unit_count(
