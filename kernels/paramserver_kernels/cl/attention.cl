@@ -191,7 +191,8 @@ __kernel void attention(
     for (int x = 0; x < rows; x += 16) {
       const float16 total = AT(totals, 0, x);
       const float16 sum = AT(row_max, 0, x) + APPLY_16(log, total);
-      AT(factors, 0, x) = total == 0 ? (float16)0 : 1 / total;
+      /* A total is never negative. The two comparisons differ only for Oclgrind; see exp_16. */
+      AT(factors, 0, x) = total <= 0 ? (float16)0 : 1 / total;
       store_partial(sums + sums_row + r + x, total == 0 ? (float16)INFINITY : sum, rows - x);
     }
     scale_rows(to, outer, rows, width, factors);

@@ -136,7 +136,9 @@ static inline float16 exp_16(float16 x)
   const float16 high = 8.3334519073e-3f + r * (1.3981999507e-3f + r * 1.9875691500e-4f);
   const float16 p = 5.0000001201e-1f + r * (1.6666665459e-1f + r * (4.1665795894e-2f + r * high));
   const float16 y = (r * r * p + r + 1) * as_float16((as_int16(rounded) << 23) + 0x3f800000);
-  return x < -87.0f ? (float16)0 : x > 88.0f ? (float16)INFINITY : y;
+  /* `x < low` equals `x < -87`. Using that comparison twice compiles to a negated vector mask, which
+   * Oclgrind 21.10 evaluates wrongly. */
+  return x < low ? (float16)0 : x > 88.0f ? (float16)INFINITY : y;
 }
 
 static inline float16 tanh_16(float16 x)
