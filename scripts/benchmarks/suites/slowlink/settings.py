@@ -113,6 +113,11 @@ KILL_INTERVAL, KILL_TOLERANCE = 15.0, 0.02
 
 QUICK: dict[str, Keys] = {
     "mnist": {"train.epochs": 1},
-    "charlm": {"train.epochs": 2, "data.windows_per_epoch": 240, "data.validation": 0.002},
+    "charlm": {
+        **schedule(2000, 20),  # on every side, so that DDP's losses must equal those of one host
+        "train.epochs": 2,
+        "data.windows_per_epoch": 240,
+        "data.validation": 0.002,
+    },
 }
 QUICK_LOCAL_STEPS = 8
