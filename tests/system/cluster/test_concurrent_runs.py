@@ -242,15 +242,15 @@ async def test_two_hundred_runs_leave_nothing_behind(
         }
 
     async with cluster(both=2, workers=1, replicas=2, timeout=30.0) as running:
-        early = await footprint(range(20))
-        await footprint(range(20, 120))
+        early = await footprint(range(40))  # the map remembers the last 32 runs
+        await footprint(range(40, 120))
         tracemalloc.start()  # only now, because it slows everything down
         try:
             before, after = await footprint(range(120, 140)), await footprint(range(140, 200))
         finally:
             tracemalloc.stop()
     assert after["memory"] - before["memory"] <= 60 * 4000, "at most 4 kB for each of 60 runs"
-    # Each allowance is far less than one for each of the 180 runs in between.
+    # Each allowance is far less than one for each of the 160 runs in between.
     allowed = {"descriptors": 40, "tasks": 20, "znodes": 0, "znode bytes": 100}
     assert after["functions"] - before["functions"] < 30, "a run must not leave a callback behind"
     assert all(after[key] - early[key] <= allowed[key] for key in allowed), (early, after)
