@@ -161,7 +161,7 @@ class Query:
         self.keeps_rows = same_rows and (restored or not any(map(_may_reorder, self._nodes)))
         if self._options.keep_empty_rows and (not same_rows or ordered is None):  # in prediction
             problem = "an order that only ORDER BY would fix"
-            problem = "some rows in place of others" if repeats else problem
+            problem = "possibly some rows in place of others" if repeats else problem
             problem = problem if rows == given else f"{pluralize(rows, 'row')} instead of {given:,}"
             self.unusual.append(f"the predictions are for the query's result, which has {problem}")
         return names, spool
@@ -192,17 +192,16 @@ class Query:
         return None
 
     def _repeats(self, connection: duckdb.DuckDBPyConnection) -> bool:
-        """Return True if the result is known to have fewer distinct rows of ``main`` than rows.
+        """Return True if the result may have fewer distinct rows of ``main`` than rows.
 
         The number of rows does not show that. For example, a join that finds no match for the first of
         three rows and two matches for the last returns the rows 1, 2 and 2.
         """
-        may_repeat = any(
-            node.get("type") == "JOIN" or node.get("function_name") in ("unnest", "unlist")
-            for node in self._nodes
-        )
-        if not may_repeat or (ordered := self._ordered_by_rowid(connection)) is None:
+        unnests = any(node.get("function_name") in ("unnest", "unlist") for node in self._nodes)
+        if not unnests and all(node.get("type") != "JOIN" for node in self._nodes):
             return False
+        if (ordered := self._ordered_by_rowid(connection)) is None:
+            return unnests  # the rows cannot be traced, and such a join already counts as reordered
         tree = _parse(ordered)[0]
         select = tree["statements"][0]["node"]
         [order] = select["modifiers"].pop()["orders"]

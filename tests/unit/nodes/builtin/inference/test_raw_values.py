@@ -325,6 +325,15 @@ def test_a_query_that_drops_and_repeats_equally_many_rows_does_not_line_up(
     paramserver.evaluate(model, rows | {"x": [1, 1, 1]}, sample_weight=[1, 2, 3], **options)
 
 
+@pytest.mark.parametrize("outer", ["FROM ({})", "{} LIMIT 9"])
+def test_weights_are_refused_if_unnested_rows_cannot_be_traced(tmp_path: Path, outer: str) -> None:
+    model = build_model(tmp_path, csv_text({"x": np.arange(40) / 3, "y": Y}), **REGRESSION)
+    rows = {"x": [0, 1, 2], "y": [1, 2, 3]}
+    query = outer.format("SELECT x, y, unnest(range(x)) AS copy FROM data")
+    with pytest.raises(DataError, match="sample_weight"):
+        paramserver.evaluate(model, rows, sample_weight=[1, 2, 3], sql=query, device="numpy")
+
+
 def test_a_window_keeps_the_order_of_predictions(tmp_path: Path) -> None:
     query = "SELECT count(*) OVER (ORDER BY day) AS so_far, y FROM data"
     model = build_model(tmp_path, csv_text({"day": range(40), "y": Y}), sql=query, **REGRESSION)
