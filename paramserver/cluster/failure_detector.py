@@ -139,8 +139,12 @@ class FailureDetector:
 
     @property
     def has_probed_all(self) -> bool:
-        """True once every other member has responded to a probe of this leader, or missed one."""
-        return self._members().keys() - {self.me} <= self._missed.keys()
+        """True once every other member has responded to a probe of this leader, or missed one.
+
+        A member that refuses connections needs no probe. It is usually the previous leader, whose next
+        probe may be a whole interval away, and the failover of its slices waits for this property.
+        """
+        return self._members().keys() - {self.me} - self._refusing <= self._missed.keys()
 
     def _peers_that_missed(self, missed: int) -> set[PeerId]:
         """Return the peers that missed at least ``missed`` consecutive probes."""

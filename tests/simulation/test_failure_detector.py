@@ -206,6 +206,24 @@ def test_failure_timeout_of_the_leader_decides_when_a_peer_is_unreachable(
     assert abs(cluster.loop.run_until_complete(freeze()) - seconds) <= PROBE_INTERVAL + 0.1
 
 
+@pytest.mark.parametrize("phase", [0.0, 0.25, 0.5, 0.75])
+@simulated
+async def test_new_leader_does_not_wait_to_probe_its_dead_predecessor(
+    cluster: Cluster, wakeups: list[Leader], monkeypatch: pytest.MonkeyPatch, phase: float
+) -> None:
+    """The leader dies at a ``phase`` of the interval between two probes, and its removal is slow."""
+    old, new = await cluster.start_monitored("a"), await cluster.start_monitored("b")
+    await cluster.leader.coordinator.election.step_down()
+    await asyncio.sleep((4 + phase) * PROBE_INTERVAL)
+    assert old.coordinator.election.leads
+    monkeypatch.setattr(new.coordinator.removals, "remove", lambda *_: asyncio.sleep(1.0))
+    (successor,) = {one for one in wakeups if one.coordinator is new.coordinator}
+    started = cluster.loop.time()
+    cluster.refuse(old)
+    await until(lambda: successor.last_view is not None)
+    assert cluster.loop.time() - started < 0.3
+
+
 @simulated
 async def test_partitioned_leader_steps_down(cluster: Cluster) -> None:
     leader = cluster.leader.coordinator
