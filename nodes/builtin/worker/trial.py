@@ -2,8 +2,9 @@
 
 A driver can compile a model's kernels wrongly, refuse them or hang in them, and a GPU can be slower
 than the CPU for a small model. A trial therefore computes a gradient in a child process,
-``python -m nodes.builtin.worker.trial``, compares it with the NumPy engine's, and times it. The result
-is cached for each combination of device, driver, kernel source and model.
+``python -m nodes.builtin.worker.trial``, compares it with the NumPy engine's, and times it. Kernels
+that the run needs outside that gradient are checked on small cases. The result is cached
+for each combination of device, driver, kernel source and model.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from paramserver.base import Floats, aligned
 from paramserver.config import DeviceConfig, Ids, parse_strict
+from paramserver_kernels import verify
 from paramserver_kernels.device import probe
 from paramserver_kernels.device.selection import best_cpu, select_device, working_devices
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import Engine, ProgressCallback
 from paramserver_kernels.errors import DeviceError
 from paramserver_kernels.factory import open_engine
-from paramserver_kernels.verify import relative_error
 
 TRIAL_TIMEOUT = 180.0
 """The timeout of a trial, in seconds. Most of a trial's time goes to compiling kernels."""
@@ -57,6 +58,16 @@ NOISE = 1e-3
 Some gradients consist of nothing but rounding errors, such as that of a bias before a batch norm.
 """
 RECIPE_FILE = "recipe.json"
+PRETRAINING_CHECKS = (
+    *("bernoulli", "gaussian", "noisy_relu", "sample_class", "masking_noise"),
+    *("truncated_exponential", "truncated_exponential_mean", "activate", "softmax"),
+    *("binarize", "pseudo_likelihood", "binary_cross_entropy", "mean_squared_error"),
+    *("add_row", "column_sum", "difference", "transpose"),
+)
+"""The checks of the kernels of layer-wise pretraining.
+
+A whole step of it cannot be compared with NumPy's, because a rounding error can flip a sampled unit.
+"""
 
 
 def choose_device(
@@ -129,7 +140,8 @@ def _cached_trial(
     # The data selects kernels too: unlike the recipe's section, `model.config` has its default loss.
     layers = model.config.model_dump_json(exclude={"weights"})
     weighted = recipe.train.class_weights is not None, dataset.manifest.weighted
-    key = repr((layers, model.shape, model.layout, rows, weighted, config.memory))
+    checks = _kernel_checks(recipe)
+    key = repr((layers, model.shape, model.layout, rows, weighted, checks, config.memory))
     return probe.cached(info, [probe.kernel_source_hash(), key], since, run, TRIAL_TIMEOUT)
 
 
@@ -202,12 +214,36 @@ def _check(step: _Step, reference: _Step) -> None:
     """Raise `DeviceError` unless a step's loss and gradients are those of the reference."""
     (loss, gradients), (expected_loss, expected) = step(), reference()
     norm = float(np.linalg.norm([np.linalg.norm(one) for one in expected.values()]))
-    errors = {"the loss": relative_error(np.array(loss), np.array(expected_loss))}
+    errors = {"the loss": verify.relative_error(np.array(loss), np.array(expected_loss))}
     for name, one in expected.items():
-        errors[f"the gradient of {name}"] = relative_error(gradients[name], one, NOISE * norm)
+        errors[f"the gradient of {name}"] = verify.relative_error(
+            gradients[name], one, NOISE * norm
+        )
     worst = max(errors, key=errors.__getitem__)
     if errors[worst] > TOLERANCE:
         raise DeviceError(f"wrong result: {worst} differs from NumPy's by {errors[worst]:.0%}")
+
+
+def _kernel_checks(recipe: Recipe) -> list[str]:
+    """Return the names in `verify.CHECKS` of the kernels that a run needs beyond those of `_Step`.
+
+    The codecs are left out, because `CodecRunner` checks each of them before its first use.
+    """
+    train, names = recipe.train, ["affine", "fill"]  # these two add up microbatches
+    if train.clip_value is not None or train.clip_norm is not None:
+        names += "clip_value", "clip_norm"
+    if recipe.mode != "gradient":
+        names += "difference", *(name for name in verify.CHECKS if name.startswith("optimizer "))
+    if recipe.pretrain.method is not None:
+        names += PRETRAINING_CHECKS
+    return names
+
+
+def _check_kernels(engine: Engine, recipe: Recipe) -> None:
+    """Raise `DeviceError` unless an engine passes the `_kernel_checks` of a recipe."""
+    for name in _kernel_checks(recipe):
+        if (error := verify.check(engine, name)) > verify.TOLERANCE:
+            raise DeviceError(f"wrong result: {name} differs from NumPy's by {error:.2%}")
 
 
 def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
@@ -217,7 +253,10 @@ def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
     recipe, store = parse_strict(Recipe, document), BlockStore(Cache(Path(directory)), digest)
     dataset = _FirstRows("data", store.manifest.data_schema, store)
     memory = None if info.is_host else recipe.device.memory
-    step = _Step(open_engine(info.selector, memory, autotune=recipe.device.tune), recipe, dataset)
+    engine = open_engine(info.selector, memory, autotune=recipe.device.tune)
+    if not info.is_host:
+        _check_kernels(engine, recipe)
+    step = _Step(engine, recipe, dataset)
     seconds = min(timeit.repeat(step, number=1, repeat=1 + TIMED_STEPS))  # the first may compile
     if not info.is_host:
         _check(step, _Step(open_engine("numpy"), recipe, dataset))

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 from unittest import mock
 
 import numpy as np
@@ -14,11 +14,16 @@ import pytest
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.session import TrainingSession
+from nodes.builtin.models.pretraining.config import UnitType
+from nodes.builtin.planning.variants import spec_of
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker import trial
+from nodes.builtin.worker.backend import RecipeBackend
+from nodes.builtin.worker.compute import ModelCompute
 from nodes.run import with_peers
+from paramserver.base import Span
 from paramserver.config import DeviceConfig, parse_strict
-from paramserver.training import Result
+from paramserver.training import LocalSteps, Result
 from paramserver_kernels.device import probe, selection
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.device.probe import ProbeResult
@@ -31,9 +36,9 @@ from tests.unit.kernels.test_selection import CPU, GPU, Machine
 OTHER_GPU = replace(GPU, index=2, name="Small GPU", dedicated_memory=False)
 
 
-def recipe_with(*layers: dict[str, Any]) -> Recipe:
+def recipe_with(*layers: dict[str, Any], **sections: Any) -> Recipe:
     model = {"layers": [*layers, {"type": "dense"}]}
-    return parse_strict(Recipe, {"data": {"source": "iris"}, "model": model})
+    return parse_strict(Recipe, {"data": {"source": "iris"}, "model": model, **sections})
 
 
 class Trials(Machine):
@@ -52,8 +57,8 @@ class Trials(Machine):
         ok, now = name in self.seconds, time.time()
         return ProbeResult(ok, "" if ok else "it hangs", 1, now, self.seconds.get(name, 0.0))
 
-    def choose(self, select: str = "auto", units: int = 4) -> DeviceInfo:
-        recipe, config = recipe_with({"units": units}), DeviceConfig(select=select)
+    def choose(self, select: str = "auto", units: int = 4, **sections: Any) -> DeviceInfo:
+        recipe, config = recipe_with({"units": units}, **sections), DeviceConfig(select=select)
         return trial.choose_device(config, recipe, load_dataset(recipe.data), self.messages.append)
 
 
@@ -74,11 +79,12 @@ def test_a_result_is_cached_for_its_driver_kernels_and_model(
     assert machine.choose() == machine.choose() == GPU
     assert (machine.tried, machine.messages) == ([GPU.name, CPU.name], [])
     machine.choose(units=5)
+    machine.choose(train={"clip_norm": 1.0})
     machine.devices = [CPU, replace(GPU, driver="2.0")]
     machine.choose()
     monkeypatch.setattr(probe, "kernel_source_hash", lambda: "changed")
     machine.choose()
-    assert machine.tried.count(GPU.name) == 4
+    assert machine.tried.count(GPU.name) == 5
 
 
 def test_data_that_needs_other_kernels_does_not_inherit_a_result(
@@ -162,3 +168,60 @@ def test_an_error_in_one_gradient_is_found(error: float) -> None:
     trial._check(working, reference)
     with pytest.raises(DeviceError, match="wrong result: the gradient of layers"):
         trial._check(faulty, reference)
+
+
+def test_an_error_in_a_kernel_outside_the_gradient_is_found() -> None:
+    class Faulty(NumpyEngine):
+        def _run(self, operation: Operation, *arguments: Any) -> None:
+            if operation.name != "clip_value":
+                super()._run(operation, *arguments)
+
+    trial._check_kernels(Faulty(numpy_device()), recipe_with())
+    with pytest.raises(DeviceError, match="wrong result: clip_value"):
+        trial._check_kernels(Faulty(numpy_device()), recipe_with(train={"clip_value": 1.0}))
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"train": {"gradient_chunks": 2}},
+        {"consistency": "asp", "train": {"clip_value": 1.0, "clip_norm": 1.0}},
+        {"mode": "delta", "train": {"optimizer": "adam", "local_steps": 2}},
+        {"pretrain": {"method": "autoencoder"}},
+        {"pretrain": {"method": "rbm", "persistent": True, "sparsity": 0.1}},
+        {"pretrain": {"method": "rbm", "hidden": "rectified"}},
+        *({"pretrain": {"method": "rbm", "visible": units}} for units in get_args(UnitType)),
+    ],
+    ids=str,
+)
+def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]) -> None:
+    class Spy(NumpyEngine):
+        def __init__(self) -> None:
+            super().__init__(numpy_device())
+            self.used: set[str] = set()
+
+        def _run(self, operation: Operation, *arguments: Any) -> None:
+            self.used.add(operation.name)
+            super()._run(operation, *arguments)
+
+        def optimizer(self, spec: Any) -> Any:
+            self.used.add(spec.name)
+            return super().optimizer(spec)
+
+    data = {"source": "iris", "standardize": "min_max"}
+    recipe = recipe_with({"units": 4, "activation": "sigmoid"}, data=data, **sections)
+    dataset, tried, trained = load_dataset(recipe.data), Spy(), Spy()
+    trial._Step(tried, recipe, dataset)()
+    trial._check_kernels(tried, recipe)
+
+    backend = RecipeBackend(DeviceConfig(), dataset=dataset)
+    backend._engine = trained
+    compute, _ = backend.build(spec_of(recipe, dataset, {}), print, mock.Mock())
+    assert isinstance(compute, ModelCompute)
+    weights = compute.initial_weights(0)
+    if recipe.mode == "gradient":
+        compute.gradient(weights, 0, 0, 8, np.empty_like(weights))
+    else:
+        compute.train_locally(weights, LocalSteps(0, [Span(0, 8)] * 2, 0.1), np.empty_like(weights))
+    assert trained.used
+    assert trained.used <= tried.used
