@@ -134,7 +134,7 @@ def test_device_error_names_the_device(opencl: OpenCLEngine) -> None:
     with pytest.raises(DeviceError) as caught:
         opencl.empty((1 << 50,))
     assert opencl.info.name in str(caught.value)
-    assert "smaller" in str(caught.value) or "restart this peer" in str(caught.value)
+    assert "smaller" in str(caught.value) or "restart the process" in str(caught.value)
 
 
 def test_reopened_cpu_device_reuses_programs(

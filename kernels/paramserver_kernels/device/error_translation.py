@@ -63,7 +63,7 @@ def _device_error(info: DeviceInfo, action: str, code: int, reason: str) -> Devi
         )
     return DeviceError(
         f"device {info} failed: could not {action}: {reason}; "
-        "restart this peer, or set device.select to another device",
+        "restart the process, or set device.select to another device",
         reason=f"could not {action}: {reason}",
     )
 

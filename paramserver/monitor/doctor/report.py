@@ -80,4 +80,10 @@ def redact(text: str) -> str:
     with contextlib.suppress(KeyError, OSError):  # a container's user may have no name
         names.append(getpass.getuser())
     words = (rf"(?<![a-z0-9]){re.escape(name)}(?![a-z0-9])(?:\.\S+)?" for name in names if name)
-    return re.sub("|".join((*_PRIVATE, *words)), "…", text, flags=re.IGNORECASE)
+    return re.sub("|".join((*_PRIVATE, *words)), _placeholder, text, flags=re.IGNORECASE)
+
+
+def _placeholder(private: re.Match[str]) -> str:
+    """Return "…", followed by the line and column if a compiler has named a kernel's source file."""
+    position = re.search(r"\.cl((?::\d+){1,2}:?)$", private[0])
+    return f"…{position[1] if position else ''}"

@@ -288,7 +288,7 @@ def test_incorrect_device_results_are_detected() -> None:
 @pytest.mark.parametrize(
     "private",
     [
-        *("/home/ada/.cache/k.cl:1:2:", "'/Users/Ada Lovelace/k.cl'", r"C:\Users\ada", "Ada"),
+        *("/home/ada/.cache/k.cl", "'/Users/Ada Lovelace/k.cl'", r"C:\Users\ada", "Ada"),
         *("engine.example.org", "engine", "ada@example.org", "10.1.2.3", "fe80::1", "::1"),
         *("2001:db8:0:1:2:3:4:5", "00:1a:2b:3c:4d:5e"),
     ],
@@ -297,6 +297,10 @@ def test_a_report_has_no_personal_data(monkeypatch: pytest.MonkeyPatch, private:
     monkeypatch.setattr("socket.gethostname", lambda: "engine.example.org")
     monkeypatch.setattr("getpass.getuser", lambda: "ada")
     assert redact(f"llvm::Error: {private} in adam") == "llvm::Error: … in adam"
+
+
+def test_a_report_keeps_the_position_of_a_compiler_error() -> None:
+    assert redact("error: /home/ada/k.cl:81:2: no type") == "error: …:81:2: no type"
 
 
 def test_no_device_hint_mentions_icd_vendors(monkeypatch: pytest.MonkeyPatch) -> None:
