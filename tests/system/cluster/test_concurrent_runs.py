@@ -6,6 +6,7 @@ import asyncio
 import gc
 import logging
 import os
+import sys
 import threading
 import tracemalloc
 from dataclasses import replace
@@ -246,6 +247,9 @@ async def test_two_hundred_runs_leave_nothing_behind(
         await footprint(range(40, 120))
         tracemalloc.start()  # only now, because it slows everything down
         try:
+            # Python sometimes reallocates its table of interned strings, which takes 15 MB once all
+            # tests are imported. That would look like growth unless the old table is traced too.
+            await asyncio.to_thread(lambda: all(sys.intern(f"#{n}") for n in range(1 << 20)))
             before, after = await footprint(range(120, 140)), await footprint(range(140, 200))
         finally:
             tracemalloc.stop()

@@ -54,7 +54,7 @@ class Machine:
         kept = {
             name: value
             for name, value in environment(**{"TMPDIR": str(self.temporary)} | env).items()
-            if name != "HOME" and not name.startswith(("XDG_", "POCL_"))
+            if name != "HOME" and not name.startswith(("XDG_", "POCL_", "PARAMSERVER_CACHE_DIR"))
         }
         if home is not None:
             kept["HOME"] = str(self.base / "home") if home == READ_ONLY else home
