@@ -116,7 +116,7 @@ def wait_for_training(running: Running) -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.manager
+@pytest.mark.serial
 @pytest.mark.timeout(600)
 class LauncherContract:
     """Subclasses provide the fixture ``manager``."""

@@ -31,7 +31,7 @@ from tests.harness.managers.ray import RayManager, offline, open_ray, ray_sandbo
 from tests.harness.managers.sandbox import wait_for
 from tests.harness.process import ROOT, Running
 
-pytestmark = [pytest.mark.integration, pytest.mark.manager, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.serial, pytest.mark.timeout(600)]
 
 PROGRAMS = (sys.executable, "-m", "tests.integration.managers.ray_programs")
 TRAIN = (sys.executable, "-m", "paramserver", "train", *COMMON, "--on", "ray")

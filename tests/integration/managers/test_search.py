@@ -14,7 +14,7 @@ from tests.harness.managers.sandbox import wait_for
 from tests.harness.process import Running
 from tests.harness.searches import check_finished, ended, training
 
-pytestmark = [pytest.mark.integration, pytest.mark.manager, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.serial, pytest.mark.timeout(900)]
 
 GRID = (
     *("digits", "--epochs", "6", "--device", "numpy", "--output", "out"),

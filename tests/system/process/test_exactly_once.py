@@ -59,6 +59,7 @@ def test_sums_in_a_sparse_table_are_exact(
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.serial  # other tests would double the failover times
 def test_pushes_resume_promptly_after_a_primary_dies_or_freezes(tmp_path: Path, seed: int) -> None:
     found = chaos("recovery", "--times", "3", "--seed", str(seed), directory=tmp_path)
     assert [one["times"] for one in found] == [3] * 4

@@ -316,8 +316,8 @@ def test_system_tier(checkout: Checkout) -> None:
 
 def test_integration_tier(checkout: Checkout) -> None:
     out, _ = checkout.call("test", "--integration")
-    assert f"<worksteal><-m><not manager and integration and not long>{EVERYWHERE}\n" in out
-    assert f"<-n><0><-m><manager and integration and not long>{EVERYWHERE}\n" in out
+    assert f"<worksteal><-m><not serial and integration and not long>{EVERYWHERE}\n" in out
+    assert f"<-n><0><-m><serial and integration and not long>{EVERYWHERE}\n" in out
     checkout.call("test")
     assert pip_installs(checkout) == ["[test,integration]"]
 
@@ -328,7 +328,7 @@ def test_integration_tier(checkout: Checkout) -> None:
         ("tests/unit", "not integration and not long", "[test]"),
         ("tests/system/web", "not integration and not long", "[test]"),
         ("tests/system/test_a.py::test_long", "", "[test]"),
-        ("tests/integration/test_a.py", "not manager and not long", "[test,integration]"),
+        ("tests/integration/test_a.py", "not serial and not long", "[test,integration]"),
     ],
 )
 def test_named_tests_run_whatever_their_tier(
@@ -378,8 +378,8 @@ def test_all_runs_other_implementations_and_mutations(checkout: Checkout) -> Non
     checkout.add_executable("bin/dpkg", 'mkdir -p "$3/usr/lib"; touch "$3/usr/lib/libpocl.so.2"')
     out, err = checkout.call("test", "--all")
     assert "SKIPPED" not in err.replace("SKIPPED older CPUs", "")
-    assert f"<worksteal><-m><not manager><--seed><random>{EVERYWHERE}\n" in out
-    assert f"<-n><0><-m><manager><--seed><random>{EVERYWHERE}\n" in out
+    assert f"<worksteal><-m><not serial><--seed><random>{EVERYWHERE}\n" in out
+    assert f"<-n><0><-m><serial><--seed><random>{EVERYWHERE}\n" in out
     venv = checkout.root / ".venv"
     icd = (venv / "intel-opencl/vendors/intel.icd").read_text()
     assert icd == f"{venv}/intel-opencl/lib/libintelocl.so\n"
