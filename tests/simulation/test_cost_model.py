@@ -9,6 +9,7 @@ import pytest
 
 from paramserver.cluster.leader.placement import place
 from paramserver.monitor.planning.traffic import total
+from paramserver.shard.replication.messages import STEP_LANES
 from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
@@ -33,10 +34,12 @@ def test_traffic_matches_the_cost_model(setup: Setup) -> None:
     for component in ("Gradients and weights", "Slice replication"):
         (frames, size), model = result.measured.get(component, (0, 0)), result.predicted[component]
         assert size == pytest.approx(model.bytes, rel=TOLERANCE), f"\n{result}"
-        fewest = (1 - TOLERANCE) * model.frames
+        fewest, most = (1 - TOLERANCE) * model.frames, (1 + TOLERANCE) * model.frames
         if component == "Slice replication":
             fewest = 2 * setup.exchange.links  # slices that close together share a message
-        assert fewest <= frames <= (1 + TOLERANCE) * model.frames, f"\n{result}"
+            # With many workers, they close so far apart that each lane may send a second message.
+            most = model.frames * 2 * STEP_LANES / (STEP_LANES + 1)
+        assert fewest <= frames <= most, f"\n{result}"
 
 
 @pytest.mark.parametrize("peers", [2, 3, 4, 8, 16])
