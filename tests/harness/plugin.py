@@ -74,7 +74,8 @@ def _parse_seed(text: str) -> int:
 def pytest_configure(config: pytest.Config) -> None:
     # An xdist worker parses the arguments again, and so would draw another random seed.
     seed = getattr(config, "workerinput", {}).get("seed", config.option.seed)
-    config.stash[SEED] = config.option.hypothesis_seed = seed
+    config.stash[SEED] = seed
+    config.option.hypothesis_seed = str(seed)  # Hypothesis's plugin ignores the integer 0
     # Capturing is suspended here, so this duplicates the real stderr.
     config.stash[STDERR] = os.dup(2)
     os.environ[SESSION_VARIABLE] = f"{os.getpid()}-{secrets.token_hex(8)}"

@@ -295,7 +295,7 @@ def compare(directory: Path, name: str, kinds: list[str], sparse: bool, seed: in
 def test_every_path_agrees_or_refuses(tmp_path: Path) -> None:
     outcomes = Counter()
 
-    @settings(max_examples=15, derandomize=True, deadline=None)
+    @settings(max_examples=15)
     @given(
         name=st.sampled_from(FORMATS),
         kinds=st.lists(st.sampled_from(list(KINDS)), min_size=2, max_size=5, unique=True),

@@ -101,7 +101,7 @@ def letters(alphabet: str) -> st.SearchStrategy[str]:
 changes = st.tuples(st.sampled_from([1, 0, -1, 1e-3, 1e3]), st.sampled_from([0, 3, -1e4]))
 
 
-@settings(max_examples=16, deadline=None, derandomize=True, database=None)
+@settings(max_examples=16)
 @given(data=st.data())
 def test_a_learning_rate_of_zero_leaves_the_old_predictions(
     trained: Any, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
