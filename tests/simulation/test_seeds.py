@@ -64,6 +64,11 @@ def test_invariants_hold_with_sparse_tables(first: int) -> None:
     assert failures_of(range(first, first + SEEDS_PER_TEST), rows=True) == ""
 
 
+@pytest.mark.system
+def test_an_eviction_at_the_end_of_a_run_logs_no_traceback() -> None:
+    assert failures_of([2244], rows=True) == ""
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(2000, 2500, 50))
 def test_invariants_hold_for_many_more_seeds_with_sparse_tables(first: int) -> None:

@@ -225,6 +225,10 @@ class WorkerRole:
         finally:
             for task in (working, moved):
                 await cancel_and_wait(task)
+            # An eviction may arrive together with the cancellation. It no longer matters, but asyncio
+            # would log a traceback if nobody retrieved it.
+            with contextlib.suppress(asyncio.CancelledError, ParamserverError):
+                working.result()
 
     async def _hand_over(self, peer: PeerContext, spec: RunSpec) -> None:
         """Leave the run ``spec`` after the current step, because this worker is moving to another run.
