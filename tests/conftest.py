@@ -1,4 +1,4 @@
-"""Fixtures for external resources: ZooKeeper servers and real data sets.
+"""Fixtures for external resources: the disk, ZooKeeper servers and real data sets.
 
 Seeds, timeouts and the check for leaked processes are in `tests.harness.plugin`.
 """
@@ -6,11 +6,22 @@ Seeds, timeouts and the check for leaked processes are in `tests.harness.plugin`
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from tests.harness.zookeeper.jars import ZooKeeperNotInstalled
 from tests.harness.zookeeper.server import LocalEnsemble
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_fsync() -> Iterator[None]:
+    """Skip this process's waits for the disk, because no test loses the page cache.
+
+    The processes that the tests start still call the real ``fsync``.
+    """
+    with mock.patch("os.fsync", os.fstat):  # which also rejects a closed descriptor
+        yield
 
 
 def _run_ensemble(directory: Path, servers: int) -> Iterator[str]:

@@ -35,7 +35,7 @@ def test_a_probe_tells_a_dead_worker_from_a_broken_connection(tmp_path: Path, de
 
     table = TABLE.model_copy(update={"microbatches": 2})
     machines = [WORKER, WORKER, SHARD, SHARD]
-    state = simulate_run(tmp_path, observe, table, work=0.01, machines=machines).state
+    state = simulate_run(tmp_path, observe, table, work=0.04, machines=machines).state
     assert sum(event["kind"] == "evicted" for event in state["events"]) == dead
     assert state["longest_pause"] < MIN_DISCONNECT_GRACE / 2
     assert state["steps"] > 20

@@ -126,7 +126,7 @@ def test_round_without_a_quorum_closes_at_its_timeout(
     assert min(without_quorum) >= TIMEOUT - 1e-6
 
 
-@pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.parametrize("overlap", [True, pytest.param(False, marks=pytest.mark.system)])
 @pytest.mark.parametrize("frozen", ["process", "compute"])
 def test_frozen_worker_costs_the_others_one_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str, overlap: bool

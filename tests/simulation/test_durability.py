@@ -38,7 +38,7 @@ from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.trace import Trace
 
-DEFAULT_SEEDS = 8
+CI_SEEDS = 8
 SIZE = 4096
 ONES = np.ones(SIZE, np.float32)
 
@@ -52,12 +52,15 @@ def failures_of(seeds: range, *, rows: bool = False) -> str:
     )
 
 
-def test_acknowledged_checkpoints_survive_random_faults() -> None:
-    assert failures_of(range(DEFAULT_SEEDS)) == ""
+@pytest.mark.parametrize(
+    "seeds", [range(3), pytest.param(range(3, CI_SEEDS), marks=pytest.mark.system)]
+)
+def test_acknowledged_checkpoints_survive_random_faults(seeds: range) -> None:
+    assert failures_of(seeds) == ""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(DEFAULT_SEEDS, 150, 50))
+@pytest.mark.parametrize("first", range(CI_SEEDS, 150, 50))
 def test_acknowledged_checkpoints_survive_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 

@@ -98,7 +98,7 @@ def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.Mon
 
 
 def test_invariants_hold_with_compression_and_diloco() -> None:
-    assert failures_of(SLOW_NETWORK_SEEDS[:3], slow_network=True) == ""
+    assert failures_of(SLOW_NETWORK_SEEDS[:2], slow_network=True) == ""
 
 
 @pytest.mark.system

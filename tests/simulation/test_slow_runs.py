@@ -176,7 +176,9 @@ def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> N
     )
 
 
-@pytest.mark.parametrize("seconds", [2 * TIMEOUT, 2 * RECOVERY_TIMEOUT])
+@pytest.mark.parametrize(
+    "seconds", [pytest.param(2 * TIMEOUT, marks=pytest.mark.system), 2 * RECOVERY_TIMEOUT]
+)
 def test_workers_recover_promptly_after_all_peers_were_frozen(
     tmp_path: Path, seconds: float
 ) -> None:

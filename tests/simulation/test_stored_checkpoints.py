@@ -125,7 +125,12 @@ def test_runs_survive_random_faults(seeds: range) -> None:
 
 
 @pytest.mark.parametrize(
-    ("consistency", "before", "after"), [("bsp", 3, 2), ("ssp", 1, 3), ("asp", 2, 1)]
+    ("consistency", "before", "after"),
+    [
+        ("bsp", 3, 2),
+        pytest.param("ssp", 1, 3, marks=pytest.mark.system),
+        pytest.param("asp", 2, 1, marks=pytest.mark.system),
+    ],
 )
 def test_a_restarted_cluster_of_another_size_loads_its_own_slices(
     consistency: str, before: int, after: int, tmp_path: Path

@@ -6,6 +6,7 @@ import pytest
 
 from paramserver.base.waiting import Notifier, cancel_and_wait, gather_or_cancel, hedged_request
 from paramserver.errors import NotReady, ParamserverError, Rejected, Unreachable
+from tests.harness.wire import in_virtual_time
 
 
 async def fail() -> None:
@@ -99,6 +100,7 @@ async def test_cancellation_reaches_all_coroutines() -> None:
     assert sorted(ended) == [0, 1]
 
 
+@in_virtual_time
 async def test_cancel_and_wait_survives_swallowed_cancellation() -> None:
     ending = asyncio.Event()
 

@@ -107,9 +107,8 @@ def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
 
 @pytest.mark.parametrize("trains", [False, True])
 def test_a_driver_frozen_at_any_point_cannot_harm_its_successor(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trains: bool
+    tmp_path: Path, trains: bool
 ) -> None:
-    monkeypatch.setattr("os.fsync", lambda _: None)  # for speed
     calls = next(n for n in itertools.count() if not freeze_at(n, tmp_path / str(n), trains=trains))
     assert calls >= 6
 
