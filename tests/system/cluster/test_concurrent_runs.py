@@ -254,7 +254,8 @@ async def test_two_hundred_runs_leave_nothing_behind(
         finally:
             tracemalloc.stop()
     assert after["memory"] - before["memory"] <= 60 * 4000, "at most 4 kB for each of 60 runs"
-    # Each allowance is far less than one for each of the 160 runs in between.
-    allowed = {"descriptors": 40, "tasks": 20, "znodes": 0, "znode bytes": 100}
+    # Each allowance is far less than a leak in each of the 160 runs in between. The znodes'
+    # size varies by up to 170 bytes, whereas keeping only the name of each run would add 1,600.
+    allowed = {"descriptors": 40, "tasks": 20, "znodes": 0, "znode bytes": 400}
     assert after["functions"] - before["functions"] < 30, "a run must not leave a callback behind"
     assert all(after[key] - early[key] <= allowed[key] for key in allowed), (early, after)
