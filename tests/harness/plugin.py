@@ -49,9 +49,11 @@ SLOW_DIRECTORIES = ("end_to_end", "process", "web")
 SEED = pytest.StashKey[int]()
 STDERR = pytest.StashKey[int]()
 
-# Hypothesis's limits on time fail spuriously under load, and TIMEOUT already catches hangs.
+# Hypothesis's limits on time fail spuriously under load, and TIMEOUT already catches hangs. Without a
+# parent, the profile would inherit other settings if $CI is set, and those ignore the seed.
 hypothesis.settings.register_profile(
     "paramserver",
+    parent=hypothesis.settings.get_profile("default"),
     deadline=None,
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
     database=None,
