@@ -187,20 +187,22 @@ async def hedged_request(requests: Iterable[Coroutine[Any, Any, T]], delay: floa
         await asyncio.gather(*in_flight, return_exceptions=True)
 
 
-async def cancel_and_wait(task: asyncio.Task[object]) -> None:
-    """Cancel a task repeatedly until it has finished.
+async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
+    """Cancel each task in turn, repeatedly, until it has finished.
 
     One cancellation may not suffice: an `asyncio.TaskGroup` that is already failing swallows it,
     and a retry loop around the group then continues. If the caller is canceled meanwhile, that
-    cancellation is raised afterwards.
+    cancellation is raised once all tasks have finished. Pass them in one call, because the
+    cancellation would end a loop of calls early and leave the other tasks running.
     """
     cancelled: asyncio.CancelledError | None = None
-    while not task.done():
-        task.cancel()
-        try:
-            await asyncio.wait({task}, timeout=1.0)
-        except asyncio.CancelledError as error:
-            cancelled = error
+    for task in tasks:
+        while not task.done():
+            task.cancel()
+            try:
+                await asyncio.wait({task}, timeout=1.0)
+            except asyncio.CancelledError as error:
+                cancelled = error
     if cancelled is not None:
         raise cancelled
 

@@ -57,9 +57,10 @@ class StateService:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for task in list(self._tasks):
-            await cancel_and_wait(task)
-        shutil.rmtree(self.folder, ignore_errors=True)
+        try:
+            await cancel_and_wait(*self._tasks)
+        finally:
+            shutil.rmtree(self.folder, ignore_errors=True)
 
     def begin_attempt(self, driver: Driver) -> None:
         """Serve the attempt of ``driver``, and refuse the workers of earlier attempts."""

@@ -128,8 +128,7 @@ class Session:
     async def close(self) -> None:
         """End the session, and wait for its tasks."""
         self.end(RunEnded(f"{self.me.name} has left run {self.spec.name}", status="left"))
-        for task in [*self._tasks]:
-            await cancel_and_wait(task)
+        await cancel_and_wait(*self._tasks)
 
     async def until(self, predicate: Callable[[], object]) -> None:
         """Wait for a condition that changes with `changes`; raise `error` if the session ends.

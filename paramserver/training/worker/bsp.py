@@ -282,8 +282,8 @@ class BspTrainer(Trainer):
             await self._compute_and_push(step, assigned)
         finally:
             overlapped, self._overlapped = self._overlapped, None
-            for staging in overlapped.staged.values() if overlapped else ():
-                await cancel_and_wait(staging)
+            if overlapped:
+                await cancel_and_wait(*overlapped.staged.values())
 
     async def _compute_and_push(self, step: int, assigned: AssignedWindow) -> None:
         (window, ranges), started = assigned, self._now()

@@ -223,8 +223,7 @@ class WorkerRole:
                 raise
             log.error("stopped computing for run %s: %s", run.name, error)
         finally:
-            for task in (working, moved):
-                await cancel_and_wait(task)
+            await cancel_and_wait(working, moved)
             # An eviction may arrive together with the cancellation. It no longer matters, but asyncio
             # would log a traceback if nobody retrieved it.
             with contextlib.suppress(asyncio.CancelledError, ParamserverError):

@@ -101,6 +101,21 @@ async def test_cancellation_reaches_all_coroutines() -> None:
 
 
 @in_virtual_time
+async def test_cancel_and_wait_ends_all_tasks_if_the_caller_is_canceled() -> None:
+    async def cancel_caller_on_exit() -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            caller.cancel()
+
+    first = asyncio.create_task(cancel_caller_on_exit())
+    second = asyncio.create_task(asyncio.sleep(60))
+    caller = asyncio.create_task(cancel_and_wait(first, second))
+    await asyncio.wait({caller})
+    assert [task.cancelled() for task in (first, second, caller)] == [True, True, True]
+
+
+@in_virtual_time
 async def test_cancel_and_wait_survives_swallowed_cancellation() -> None:
     ending = asyncio.Event()
 
