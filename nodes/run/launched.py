@@ -10,7 +10,14 @@ from functools import partial
 from nodes.run.peers import Launch, loopback_host, peer_config
 from nodes.run.settings import RunSettings
 from paramserver.base import new_identity
-from paramserver.config import ClusterConfig, PeerConfig, RunSpec, is_loopback, read_secret
+from paramserver.config import (
+    ClusterConfig,
+    ClusterSecret,
+    PeerConfig,
+    RunSpec,
+    is_loopback,
+    read_secret,
+)
 from paramserver.monitor import RunPage
 from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict, register_local_run
 from paramserver.scheduler import RunDocument
@@ -62,7 +69,7 @@ async def new_cluster(
         shared: Whether peers may also be started by hand. The cluster then has the configured
             address and secret, if there are any, instead of generated ones.
     """
-    secret = secrets.token_bytes(32)
+    secret: ClusterSecret = secrets.token_bytes(32)
     if shared and (settings.cluster.secret_file is not None or settings.cluster.insecure):
         secret = read_secret(peer_config(settings), None)
     config = driver_config(settings, host, shared=shared)
@@ -70,7 +77,7 @@ async def new_cluster(
     async with peer.running(), page.attach(peer):
         with register_local_run(run, settings.cluster.name, peer.address, secret):
             remote = settings.launch.on != "local"
-            yield peer, BootstrapInfo(secret.hex(), peer.address, remote=remote)
+            yield peer, BootstrapInfo(secret, peer.address, remote=remote)
 
 
 class LaunchedPeers:

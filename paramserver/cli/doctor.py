@@ -37,7 +37,8 @@ def doctor(
 ) -> None:
     """Check this machine's installation, network, devices and kernels, and report any problems.
 
-    With --join or --zookeeper, test the connections to and from each peer of that cluster instead.
+    With --join or --zookeeper, test the connections to and from each peer of that cluster instead,
+    and compare the secrets that its processes hold.
     """
     if options.join is None and options.zookeeper is None:
         if listen is not None or options.secret_file or options.config or options.set_:

@@ -11,7 +11,7 @@ import typer
 
 from paramserver.base import echo, run_loop
 from paramserver.cli.options import ClusterOptions
-from paramserver.config import ClusterConfig, TlsConfig, read_secret
+from paramserver.config import ClusterConfig, ClusterSecret, TlsConfig, read_secret
 from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
 from paramserver.peer import find_local_run
 
@@ -29,7 +29,7 @@ class ClusterTarget(NamedTuple):
     """
 
     cluster: ClusterConfig
-    secret: bytes
+    secret: ClusterSecret
     join: str | None
     run: str | None = None
 
@@ -54,7 +54,7 @@ def resolve_cluster(options: ClusterOptions, run: str | None = None) -> ClusterT
                 raise
         else:
             named = config.cluster.model_copy(update={"name": local.cluster, "tls": TlsConfig()})
-            return ClusterTarget(named, bytes.fromhex(local.secret), local.address)
+            return ClusterTarget(named, local.read_secret(), local.address)
     return ClusterTarget(config.cluster, read_secret(config, options.join), options.join, run)
 
 

@@ -13,7 +13,14 @@ from paramserver.checkpoint import open_storage
 from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.cluster import coordinator_hosts
-from paramserver.config import PeerConfig, TlsConfig, is_loopback, split_address
+from paramserver.config import (
+    ClusterSecret,
+    PeerConfig,
+    StatusTokens,
+    TlsConfig,
+    is_loopback,
+    split_address,
+)
 from paramserver.errors import NotReady
 from paramserver.monitor import log_cluster_events, page_url
 from paramserver.peer import (
@@ -34,7 +41,7 @@ log = logging.getLogger(__name__)
 
 def run_in_foreground(
     config: PeerConfig,
-    secret: bytes,
+    secret: ClusterSecret,
     options: PeerOptions,
     *,
     me: PeerId,
@@ -63,7 +70,7 @@ def run_in_foreground(
     info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
     monitor = watch_coordinator if join is not None else None
     if info is not None:
-        join, secret, monitor = info.join, bytes.fromhex(info.secret), None
+        join, secret, monitor = info.join, info.secret, None
         # A launched cluster has its own secret, whatever this machine's environment says.
         cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
         config = config.model_copy(update={"cluster": cluster})
@@ -84,10 +91,10 @@ def run_in_foreground(
         storage=open_storage(config.cluster) if shard and info is None else None,
     )
     # A token that `paramserver status --token` can print stays out of the log.
-    token = None if secret or config.status.token_file else peer.status_token
+    tokens = None if secret or config.status.token_file else peer.status_tokens
     with name_listen_in_errors(options.listen):
         signals = run_loop(
-            _serve(peer, secret, monitor, on_ready, token, lifeline=lifeline, embedded=embedded)
+            _serve(peer, secret, monitor, on_ready, tokens, lifeline=lifeline, embedded=embedded)
         )
     signals.reraise()
 
@@ -106,10 +113,10 @@ def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
 
 async def _serve(
     peer: Peer,
-    secret: bytes,
+    secret: ClusterSecret,
     monitor: Callable[[Peer], Coroutine[None, None, None]] | None,
     on_ready: Callable[[str], None] | None,
-    printed_token: str | None,
+    printed_tokens: StatusTokens | None,
     *,
     lifeline: int | None,
     embedded: bool,
@@ -136,7 +143,7 @@ async def _serve(
         echo(
             f"peer {peer.me.name} of cluster {peer.config.cluster.name} listening on "
             f"{peer.address} (roles: {roles}), status page "
-            f"{page_url(peer.status_address, printed_token)}"
+            f"{page_url(peer.status_address, printed_tokens)}"
         )
         if embedded:
             echo(

@@ -12,7 +12,7 @@ from paramserver.base import encode_json, run_loop
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.client import Operator, list_members
-from paramserver.config import read_status_token
+from paramserver.config import read_status_tokens
 from paramserver.errors import RequestFailed, UserError
 from paramserver.monitor import ListedRun, Status, describe_cluster, format_status
 
@@ -32,12 +32,12 @@ def status(
     """
     target = resolve_cluster(cluster, local)
     if token:
-        found = read_status_token(cluster.load().status, target.secret)
-        if found is None:
+        found = read_status_tokens(cluster.load().status, target.secret)()
+        if not found:
             raise UserError(
                 "there is neither a secret nor status.token_file: each peer prints its own token"
             )
-        print(json.dumps({"token": found}) if json_ else found)
+        print(json.dumps({"token": found[0]}) if json_ else found[0])
         return
 
     async def fetch() -> tuple[Status, str | None]:

@@ -23,6 +23,8 @@ from paramserver.cluster import ClusterMap, RemoteMap, TableEntry
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
     DEFAULT_ROW_SLICES,
+    ClusterSecret,
+    Keyring,
     Optimizer,
     SparseOptimizer,
     SparseOptimizerName,
@@ -32,7 +34,6 @@ from paramserver.config import (
     is_peer_address,
     parse_table_spec,
     read_default_secret,
-    read_secret_file,
 )
 from paramserver.errors import (
     DeadlineExceeded,
@@ -400,7 +401,7 @@ async def connect(
     if secret_file is None and not certificates.enabled:
         secret = read_default_secret(cluster, addresses)
     else:
-        secret = read_secret_file(Path(str(secret_file))) if secret_file else b""
+        secret = Keyring(Path(str(secret_file))) if secret_file else b""
     for peer in addresses:
         if not is_peer_address(peer):
             raise UserError(
@@ -432,7 +433,7 @@ async def open_client(
     addresses: Sequence[str],
     *,
     cluster: str,
-    secret: bytes,
+    secret: ClusterSecret,
     timeout: float,
     tls: TlsConfig | None = None,
 ) -> AsyncIterator[AnyClient]:

@@ -13,7 +13,7 @@ from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.client.run_config import observe
 from paramserver.cluster import MemberInfo
 from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
-from paramserver.config import ClusterConfig
+from paramserver.config import ClusterConfig, ClusterSecret
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.rpc import RequestMessage
 from paramserver.scheduler import RunDocument
@@ -269,7 +269,9 @@ def _run_ended_error(run: str) -> NotReady:
     )
 
 
-async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[MemberInfo]:
+async def list_members(
+    cluster: ClusterConfig, join: str | None, secret: ClusterSecret
+) -> list[MemberInfo]:
     """Return a cluster's members, as its coordinator knows them.
 
     Args:

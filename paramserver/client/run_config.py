@@ -9,7 +9,15 @@ from typing import Any
 
 from paramserver.base import new_identity, run_loop
 from paramserver.cluster import Coordinator, connect_observer, is_name
-from paramserver.config import ClusterConfig, PeerConfig, check_join, load, merge_flags, read_secret
+from paramserver.config import (
+    ClusterConfig,
+    ClusterSecret,
+    PeerConfig,
+    check_join,
+    load,
+    merge_flags,
+    read_secret,
+)
 from paramserver.errors import UserError
 from paramserver.rpc import Identity, TcpNetwork
 
@@ -73,7 +81,7 @@ def cluster_flags(
     return {key: str(value) for key, value in given.items() if value is not None}
 
 
-async def list_runs(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[str]:
+async def list_runs(cluster: ClusterConfig, join: str | None, secret: ClusterSecret) -> list[str]:
     """Return the names of a cluster's runs.
 
     The arguments and errors are those of `paramserver.client.operator.list_members`.
@@ -83,7 +91,7 @@ async def list_runs(cluster: ClusterConfig, join: str | None, secret: bytes) -> 
 
 
 async def read_run_config(
-    cluster: ClusterConfig, join: str | None, secret: bytes, run: str | None
+    cluster: ClusterConfig, join: str | None, secret: ClusterSecret, run: str | None
 ) -> dict[str, Any]:
     """Return the configuration of the run named ``run`` from a cluster's coordinator.
 
@@ -102,7 +110,7 @@ async def read_run_config(
 
 
 def observe(
-    cluster: ClusterConfig, join: str | None, secret: bytes
+    cluster: ClusterConfig, join: str | None, secret: ClusterSecret
 ) -> AbstractAsyncContextManager[Coordinator]:
     """Connect to a cluster's coordinator as a client that does not become a member."""
     me = new_identity(None)

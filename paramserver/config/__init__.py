@@ -13,6 +13,7 @@ training are declared in `nodes`, which loads them with the functions here.
     untrusted         validates documents that other processes wrote
     address           parses network addresses
     secrets           finds, creates and reads the cluster's secret
+    keyring           follows the secret file while a process runs, so that the secret can be rotated
     spec/             the specifications of tables, optimizers and runs
 """
 
@@ -43,6 +44,15 @@ if TYPE_CHECKING:
     )
     from paramserver.config.error_messages import format_first_error
     from paramserver.config.fields import annotation_at, list_keys, parse_text, section_at
+    from paramserver.config.keyring import (
+        MAX_SECRETS,
+        ClusterSecret,
+        Keyring,
+        accepted_secrets,
+        describe_secrets,
+        fingerprint,
+        read_private_file,
+    )
     from paramserver.config.launch import (
         MIN_PEER_BYTES,
         KubernetesConfig,
@@ -59,13 +69,12 @@ if TYPE_CHECKING:
     )
     from paramserver.config.loading import LoadedConfig, list_values, load
     from paramserver.config.secrets import (
+        StatusTokens,
         create_secret_file,
         default_secret_file,
         read_default_secret,
-        read_private_file,
         read_secret,
-        read_secret_file,
-        read_status_token,
+        read_status_tokens,
     )
     from paramserver.config.sections import (
         DEFAULT_TIMEOUT,

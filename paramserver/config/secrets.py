@@ -1,4 +1,4 @@
-"""Finds, creates and reads the cluster secret, and reads other credential files."""
+"""Finds, creates and reads the cluster's secret file, and the status pages' tokens."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ import os
 import re
 import secrets
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from paramserver.base import open_file, secret_file_name
+from paramserver.base import secret_file_name
 from paramserver.config.address import is_loopback, parse_address
+from paramserver.config.keyring import (
+    MIN_SECRET_BYTES,
+    ClusterSecret,
+    Keyring,
+    accepted_secrets,
+    read_private_file,
+)
 from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
 from paramserver_kernels.operating_system import sync_to_disk
 
-MIN_SECRET_BYTES = 32
-"""The shortest secret, which has 128 bits if it is hexadecimal. It must be this long because anyone who
-can connect to a peer can then test guesses offline.
-"""
-MAX_PRIVATE_FILE_BYTES = 64 << 10
+StatusTokens = Callable[[], Sequence[str]]
 
 
 def default_secret_file(cluster: str) -> Path | None:
@@ -53,8 +56,8 @@ def create_secret_file(path: Path) -> bool:
     return True
 
 
-def read_default_secret(cluster: str, addresses: Iterable[str]) -> bytes:
-    """Return the secret in `default_secret_file`, or empty bytes if there is none.
+def read_default_secret(cluster: str, addresses: Iterable[str]) -> ClusterSecret:
+    """Return the keyring of `default_secret_file`, or empty bytes if there is none.
 
     Args:
         cluster: The cluster's name.
@@ -66,11 +69,11 @@ def read_default_secret(cluster: str, addresses: Iterable[str]) -> bytes:
     """
     local = all(one.startswith("unix:") or is_loopback(one.rpartition(":")[0]) for one in addresses)
     path = default_secret_file(cluster)
-    return b"" if local or path is None or not os.path.exists(path) else read_secret_file(path)
+    return b"" if local or path is None or not os.path.exists(path) else Keyring(path)
 
 
-def read_secret(config: PeerConfig, join: str | None) -> bytes:
-    """Return the secret from ``cluster.secret_file``, or else from the cluster's default file.
+def read_secret(config: PeerConfig, join: str | None) -> ClusterSecret:
+    """Return the keyring of ``cluster.secret_file``, or else of the cluster's default file.
 
     The result is empty if there is no secret; see `read_default_secret`.
 
@@ -84,7 +87,7 @@ def read_secret(config: PeerConfig, join: str | None) -> bytes:
     """
     cluster = config.cluster
     if cluster.secret_file is not None:
-        return read_secret_file(cluster.secret_file)
+        return Keyring(cluster.secret_file)
     addresses = [join] if join is not None else []
     if join is None and cluster.zookeeper.address is not None:
         ensemble = parse_address(cluster.zookeeper.address)
@@ -94,65 +97,25 @@ def read_secret(config: PeerConfig, join: str | None) -> bytes:
     return read_default_secret(cluster.name, addresses)
 
 
-def read_status_token(status: StatusConfig, secret: bytes) -> str | None:
-    """Return the token in ``status.token_file``, or else the one derived from ``secret``, if any.
+def read_status_tokens(status: StatusConfig, secret: ClusterSecret) -> StatusTokens:
+    """Return a function that lists the tokens that status pages accept now, the one to print first.
 
-    The token does not reveal the secret, so it grants nothing but reading status pages.
+    That is the token in ``status.token_file``, or else one for each accepted secret, if there are any.
+    A token does not reveal its secret, so it grants nothing but reading status pages.
 
     Raises:
         ConfigurationError: The file is missing, invalid, or accessible to other users.
     """
     if (path := status.token_file) is None:
-        derived = hmac.digest(secret, b"paramserver status token", "sha256").hex()[:32]
-        return derived if secret else None
+        return lambda: [
+            hmac.digest(one, b"paramserver status token", "sha256").hex()[:32]
+            for one in accepted_secrets(secret)
+            if one
+        ]
     token = read_private_file(path, "status.token_file")
     if len(token) < MIN_SECRET_BYTES or not re.fullmatch(rb"[\w.~-]{,1024}", token):
         raise ConfigurationError(
             f"status.token_file: {path}: must have {MIN_SECRET_BYTES} to 1024 letters, digits or "
             f"-._~; generate one with `openssl rand -hex 32 > {path}`"
         )
-    return token.decode()
-
-
-def read_secret_file(path: Path) -> bytes:
-    """Read the cluster secret from a file that only its owner may access.
-
-    The function raises `ConfigurationError` if the secret is shorter than `MIN_SECRET_BYTES`.
-    """
-    secret = read_private_file(path, "cluster.secret_file")
-    if len(secret) < MIN_SECRET_BYTES:
-        raise ConfigurationError(
-            f"cluster.secret_file: {path}: shorter than {MIN_SECRET_BYTES} bytes; generate one with "
-            f"`openssl rand -hex 32 > {path}`"
-        )
-    return secret
-
-
-def read_private_file(path: Path, key: str) -> bytes:
-    """Read a credential file, and strip the surrounding whitespace.
-
-    Args:
-        path: The file. Only its owner may have access; its group may read it if the owner is root,
-            which is how Kubernetes mounts secrets.
-        key: The configuration key that names the file, for error messages.
-
-    Raises:
-        ConfigurationError: The file is missing, not a regular file, over 64 KiB, or accessible to
-            other users.
-    """
-    try:
-        with open_file(path) as file:
-            text = file.read(MAX_PRIVATE_FILE_BYTES + 1)
-        status = path.stat()
-    except OSError as error:
-        raise ConfigurationError(f"{key}: {path}: {error.strerror}") from error
-    if len(text) > MAX_PRIVATE_FILE_BYTES:
-        raise ConfigurationError(
-            f"{key}: {path}: over {MAX_PRIVATE_FILE_BYTES >> 10} KiB: too large for a secret"
-        )
-    if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
-        raise ConfigurationError(
-            f"{key}: {path}: accessible to other users; run `chmod 600 {path}`, or mount it into a "
-            "container with mode 0440"
-        )
-    return text.strip()
+    return lambda: [token.decode()]

@@ -241,7 +241,8 @@ class ClusterConfig(Section):
         secret_file: A private file with the shared secret, at least 32 random bytes, that
             authenticates peers and clients and encrypts their traffic. Beyond loopback and without
             ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``start`` creates when it
-            starts the cluster NAME.
+            starts the cluster NAME. During a rotation it has several secrets, one per line: the
+            first is used, and all are accepted. Running processes follow its changes.
         tls: Your own certificates, instead of the secret or in addition to it.
         insecure: Whether to allow unencrypted connections from other machines if there is no
             secret, and to ignore the default ``secret_file``.

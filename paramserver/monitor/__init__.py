@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from paramserver.monitor.doctor.links import measure_cluster
     from paramserver.monitor.doctor.measurement import send_bytes
     from paramserver.monitor.doctor.report import report_devices
+    from paramserver.monitor.doctor.rotation import send_fingerprints
     from paramserver.monitor.events.event_log import EventLog
     from paramserver.monitor.events.history import History
     from paramserver.monitor.events.mailbox import Mailbox

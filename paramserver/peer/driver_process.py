@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from paramserver.base import new_identity
-from paramserver.config import FrozenModel, PeerConfig
+from paramserver.config import ClusterSecret, FrozenModel, PeerConfig
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.children import POLL_INTERVAL, Child, stop_children
 from paramserver.peer.launch.launcher import PeerCommand
@@ -45,7 +45,7 @@ class DriverJob(FrozenModel):
     log: Path
 
 
-async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str | None:
+async def run_driver_process(peer: Peer, secret: ClusterSecret, state: RunState) -> str | None:
     """Start a child process that drives the stored run ``state``, and wait until it exits.
 
     The result describes what went wrong, or is None on success. Cancelling the call kills the process.
@@ -63,7 +63,7 @@ async def run_driver_process(peer: Peer, secret: bytes, state: RunState) -> str 
             child = Child(PeerCommand(DRIVER_MODULE, (str(path),), ONE_THREAD), output)
             try:
                 join = peer.join or ("" if uses_zookeeper else peer.address)
-                child.send_bootstrap(BootstrapInfo(secret.hex(), join))
+                child.send_bootstrap(BootstrapInfo(secret, join))
                 return await _watch(peer, child, name)
             finally:
                 stop_children([child], grace=0.0)

@@ -41,7 +41,15 @@ from paramserver.cluster import (
     removed_members,
     verify_membership,
 )
-from paramserver.config import PeerConfig, WorkerScope, is_loopback, join_address, read_status_token
+from paramserver.config import (
+    ClusterSecret,
+    PeerConfig,
+    StatusTokens,
+    WorkerScope,
+    is_loopback,
+    join_address,
+    read_status_tokens,
+)
 from paramserver.errors import NotReady, Unsupported
 from paramserver.monitor import (
     DialBackService,
@@ -50,8 +58,9 @@ from paramserver.monitor import (
     StatusServer,
     StatusServerFactory,
     send_bytes,
+    send_fingerprints,
 )
-from paramserver.monitor.doctor.messages import BytesRequest
+from paramserver.monitor.doctor.messages import BytesRequest, GetFingerprints
 from paramserver.peer.drain import Drain
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
 from paramserver.peer.map_exchange import MapExchange
@@ -107,7 +116,7 @@ class Peer:
         self,
         config: PeerConfig,
         me: PeerId,
-        secret: bytes,
+        secret: ClusterSecret,
         *,
         shard: bool = False,
         role: Role | None = None,
@@ -130,6 +139,7 @@ class Peer:
         self._clock = clock
         self._open_page = open_page
         self._role = role
+        self._secret = secret
         self._timeout = timeout = config.cluster.timeout
         patience = config.cluster.recovery_timeout if waits_for_coordinator else 0.0
         self._join_timeout = max(timeout, patience)
@@ -227,10 +237,11 @@ class Peer:
         self._status = StatusBuilder(self, role, self._network.traffic, counters)
         self.address = ""
         self.status_address = ""
-        self.status_token: str | None = None
-        """The token that the status page requires; None on loopback."""
+        self.status_tokens: StatusTokens | None = None
+        """Lists the tokens that the status page accepts; None on loopback, where it requires none."""
         if not is_loopback(config.status.host):
-            self.status_token = read_status_token(config.status, secret) or secrets.token_hex(16)
+            configured, random = read_status_tokens(config.status, secret), secrets.token_hex(16)
+            self.status_tokens = lambda: configured() or [random]
 
     def __repr__(self) -> str:
         return f"<Peer {self.me} at {self.address or 'no address yet'}, roles {self.roles}>"
@@ -305,6 +316,8 @@ class Peer:
             cluster.host, cluster.port, dispatch, budget
         )
         stack.push_async_callback(self._listener.close, CLOSE_TIMEOUT)
+        fingerprints = partial(send_fingerprints, secret=self._secret, listener=self._listener)
+        self.requests.add({GetFingerprints: fingerprints})
         port = bound.rpartition(":")[2]
         self.address = bound if host == cluster.host else join_address(host, int(port))
         # An advertised address may point to a proxy, which a Unix socket would bypass.
@@ -314,7 +327,7 @@ class Peer:
         server = self._open_page(self._status.document, self._status.ready)
         advertised = None if is_loopback(host) else host
         self.status_address = await server.start(
-            status.host, status.port, advertised, self.status_token
+            status.host, status.port, advertised, self.status_tokens
         )
         stack.push_async_callback(server.close)
 

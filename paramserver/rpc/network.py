@@ -101,6 +101,9 @@ class Listener(Protocol):
         cluster.
         """
 
+    def client_fingerprints(self) -> list[tuple[str, list[str]]]:
+        """Return the name of each connected process, and the fingerprints of its secrets."""
+
     async def close(self, timeout: float) -> None:
         """Stop listening, and close every channel, within ``timeout`` seconds."""
 

@@ -21,7 +21,7 @@ from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.tcp.connection import MAX_IN_FLIGHT
 from paramserver.rpc.tcp.dial import connect
 from paramserver.rpc.tcp.network import TcpNetwork
-from paramserver.rpc.tcp.tls.credentials import Credentials, load_credentials
+from paramserver.rpc.tcp.tls.credentials import Credentials, _derived_contexts, load_credentials
 from paramserver.rpc.tcp.tls.session import CHUNK_SIZE, MAX_BURST, READ_SIZE
 from paramserver.rpc.wire.handshake import ClientHandshake, ServerHandshake
 from tests.harness.certificates import Authority, invalid_certificates
@@ -131,7 +131,7 @@ async def test_client_never_falls_back_to_plaintext() -> None:
 @both_loops
 async def test_weaker_tls_is_refused(weakness: str) -> None:
     if weakness == "TLS 1.2":
-        context = Credentials(SECRET, None).contexts().client
+        context = _derived_contexts.__wrapped__((SECRET,)).client  # not the shared one
         context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
     else:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

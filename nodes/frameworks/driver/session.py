@@ -162,7 +162,7 @@ class ScriptSession(Session[ScriptTask]):
         assert self._launched is not None
         if self._joined:
             async with existing_cluster(config, self._join, page) as peer:
-                yield peer, BootstrapInfo("", "")  # the workers' options name the cluster
+                yield peer, BootstrapInfo(b"", "")  # the workers' options name the cluster
         else:
             async with new_cluster(config, run, self._launched.host, page, shared=True) as cluster:
                 yield cluster

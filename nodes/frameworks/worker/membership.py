@@ -9,6 +9,7 @@ from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import PeerId, new_identity
 from paramserver.cli import listening_toward, without_zookeeper
 from paramserver.config import (
+    ClusterSecret,
     PeerConfig,
     TlsConfig,
     is_loopback,
@@ -35,7 +36,7 @@ class Membership(NamedTuple):
 
     config: PeerConfig
     me: PeerId
-    secret: bytes
+    secret: ClusterSecret
     join: str | None
     run: str | None = None
     lifeline: int | None = None
@@ -66,13 +67,13 @@ def find_membership(
     restarter.name, restarter.bootstrap = me.name, info
     zookeeper = config.cluster.zookeeper.address
     if info is not None and info.join:
-        join, secret = info.join, bytes.fromhex(info.secret)
+        join, secret = info.join, info.secret
         config = _in_cluster(config, config.cluster.name)
     elif join is not None or zookeeper is not None:
         secret = read_secret(config, join)
     else:
         local = find_local_run(run)
-        join, secret, run = local.address, bytes.fromhex(local.secret), local.run
+        join, secret, run = local.address, local.read_secret(), local.run
         config = _in_cluster(config, local.cluster)
     if join is not None:
         config, host = without_zookeeper(config), split_address(join)[0]

@@ -16,10 +16,11 @@ from paramserver.base import (
 )
 from paramserver.cluster import MemberInfo, advertised_host, connect_observer
 from paramserver.cluster.messages import GetHealth
-from paramserver.config import ClusterConfig, is_loopback, split_address
+from paramserver.config import ClusterConfig, ClusterSecret, Keyring, is_loopback, split_address
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.messages import BytesRequest, DialBack, DialBackReply
+from paramserver.monitor.doctor.rotation import check_secrets
 from paramserver.rpc import (
     ConnectionPool,
     Identity,
@@ -57,7 +58,7 @@ class _Result(NamedTuple):
 
 
 async def check_cluster(
-    cluster: ClusterConfig, join: str | None, secret: bytes, output: Callable[[str], None]
+    cluster: ClusterConfig, join: str | None, secret: ClusterSecret, output: Callable[[str], None]
 ) -> int:
     """Connect to every peer, have each connect back, and print the findings and the cluster's health.
 
@@ -95,8 +96,12 @@ async def check_cluster(
         results = await asyncio.gather(*(_test(pool, one, request, limit) for one in members))
         _report_connections(findings, results, port)
         _report_name(findings, results, name)
+        reachable = [one.member for one in results if one.error is None]
+        if isinstance(secret, Keyring):
+            findings.heading("Secrets")
+            await check_secrets(findings, pool, secret, identity.name, members, reachable)
         findings.heading("Health")
-        await _report_health(findings, pool, [one.member for one in results if one.error is None])
+        await _report_health(findings, pool, reachable)
     return findings.end()
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from paramserver.base import new_identity
 from paramserver.client import list_members
 from paramserver.cluster import MemberInfo
-from paramserver.config import ClusterConfig, split_address
+from paramserver.config import ClusterConfig, ClusterSecret, split_address
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.monitor.doctor.measurement import measure_link
 from paramserver.monitor.doctor.messages import BytesRequest
@@ -35,7 +35,7 @@ class MeasuredCluster(NamedTuple):
 
 
 async def measure_cluster(
-    config: ClusterConfig, join: str | None, secret: bytes
+    config: ClusterConfig, join: str | None, secret: ClusterSecret
 ) -> MeasuredCluster:
     """Count a cluster's peers, and measure the links to a few of them, in a second or two each.
 

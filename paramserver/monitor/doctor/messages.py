@@ -1,4 +1,4 @@
-"""Messages with which ``paramserver doctor`` and ``plan`` test a link. Kinds 160 to 163."""
+"""Messages with which ``paramserver doctor`` and ``plan`` test a cluster. Kinds 160 to 165."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from paramserver.rpc import RequestMessage, message
+from paramserver.rpc import Fingerprints, RequestMessage, message
 
 MAX_REPLY_BYTES = 16 << 20
 
@@ -55,3 +55,23 @@ class DialBack(RequestMessage[DialBackReply]):
 
     port: Annotated[int, Field(gt=0, lt=1 << 16)]
     host: Annotated[str, Field(max_length=255)]
+
+
+@message(165)
+class GetFingerprintsReply:
+    """Reply to `GetFingerprints`.
+
+    Attributes:
+        own: The fingerprints of the peer's secrets.
+        clients: The name of each process that is connected to the peer, and its fingerprints.
+        problem: Why the peer ignores its secret file; empty if it does not.
+    """
+
+    own: Fingerprints
+    clients: list[tuple[str, Fingerprints]]
+    problem: str
+
+
+@message(164)
+class GetFingerprints(RequestMessage[GetFingerprintsReply]):
+    """Ask a peer which secrets it and the processes that are connected to it hold."""

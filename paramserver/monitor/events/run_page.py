@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
 from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
-from paramserver.config import PeerConfig
+from paramserver.config import PeerConfig, StatusTokens
 from paramserver.errors import ParamserverError
 from paramserver.monitor.status.document import VERSION, Status
 from paramserver.monitor.status.server import StatusServer, page_url
@@ -21,7 +21,7 @@ class PageHost(PeerContext, Protocol):
     """The parts of a peer that `RunPage` needs to show a run on the peer's status page."""
 
     status_address: str
-    status_token: str | None
+    status_tokens: StatusTokens | None
 
     def show_run(self, document: Callable[[], dict[str, object]]) -> None:
         """Add the run that this process drives to the status document."""
@@ -43,7 +43,7 @@ class RunPage:
         self._outcome: dict[str, object] = {}
         self._config: PeerConfig | None = None
         self._port = 0
-        self._token: str | None = None
+        self._tokens: StatusTokens | None = None
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
 
     def __call__(self, event: Event) -> None:
@@ -56,9 +56,9 @@ class RunPage:
         """Show the run on the status page of `peer`; an error in the context marks it as ended."""
         self._config = peer.config
         self._port = int(peer.status_address.rpartition(":")[2])
-        self._token = peer.status_token
+        self._tokens = peer.status_tokens
         peer.show_run(self.document)
-        echo(f"status page: {page_url(peer.status_address, self._token)}")
+        echo(f"status page: {page_url(peer.status_address, self._tokens)}")
         try:
             yield
         except asyncio.CancelledError:
@@ -95,13 +95,15 @@ class RunPage:
         cluster = config.cluster
         document: Status = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
         server = StatusServer(lambda: document, lambda: ("ok", "ok"))
-        address = await server.start(config.status.host, self._port, cluster.advertise, self._token)
+        address = await server.start(
+            config.status.host, self._port, cluster.advertise, self._tokens
+        )
         dismissed = asyncio.Event()
         loop = asyncio.get_running_loop()
         for signal_number in TERMINATION_SIGNALS:
             loop.add_signal_handler(signal_number, dismissed.set)
         echo(
-            f"status page open for {seconds:g} s more: {page_url(address, self._token)} "
+            f"status page open for {seconds:g} s more: {page_url(address, self._tokens)} "
             "(Enter or Ctrl-C closes it)"
         )
         interactive = os.isatty(0)

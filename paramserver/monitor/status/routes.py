@@ -12,6 +12,7 @@ from typing import cast
 from aiohttp import web
 
 from paramserver.base import encode_json
+from paramserver.config import StatusTokens
 from paramserver.monitor.status.connections import (
     HEADERS,
     HttpConnection,
@@ -45,14 +46,14 @@ class StatusRoutes:
         status: Returns the status document.
         ready: Returns the readiness state and its reason.
         names: Host names accepted in the Host header, in addition to IP addresses and localhost.
-        token: If not None, every request must present this token, except for the health probes and the
-            page's static files.
+        tokens: If not None, every request must present one of the tokens that it lists, except for the
+            health probes and the page's static files.
     """
 
     status: Callable[[], Status]
     ready: Callable[[], tuple[str, str]]
     names: Collection[str]
-    token: str | None
+    tokens: StatusTokens | None
 
     def __post_init__(self) -> None:
         self.events = StatusBroadcaster(self._document)
@@ -97,17 +98,21 @@ class StatusRoutes:
         client = cast(HttpConnection, request.protocol)
         client.start_streaming()
         await response.prepare(request)
-        await self.events.stream_to(lambda event: client.send(response, event))
+        await self.events.stream_to(
+            lambda event: client.send(response, event), lambda: self._is_authorized(request)
+        )
         return response
 
     def _is_authorized(self, request: web.BaseRequest) -> bool:
         """Check the bearer token (RFC 6750). A browser's EventSource can send it only in the URL."""
-        if self.token is None or request.path.startswith("/static/"):
+        if self.tokens is None or request.path.startswith("/static/"):
             return True
         scheme, _, given = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
             given = request.query.get("token", "")
-        return given.isascii() and hmac.compare_digest(given.strip(), self.token)
+        return given.isascii() and any(
+            hmac.compare_digest(given.strip(), token) for token in self.tokens()
+        )
 
     def _document(self) -> bytes:
         """Return the current status document as JSON."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from paramserver.base import cancel_and_wait, reachable_address
-from paramserver.config import join_address
+from paramserver.config import StatusTokens, join_address
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status.document import Status
 
@@ -43,7 +43,7 @@ class StatusEndpoint(Protocol):
     """The interface that a peer needs from its status server."""
 
     async def start(
-        self, host: str, port: int, advertise: str | None = None, token: str | None = None
+        self, host: str, port: int, advertise: str | None = None, tokens: StatusTokens | None = None
     ) -> str:
         """Start serving, and return the address to advertise."""
 
@@ -57,9 +57,9 @@ StatusServerFactory = Callable[
 """Creates a status server from the ``status`` and ``ready`` callbacks of `StatusServer`."""
 
 
-def page_url(address: str, token: str | None) -> str:
+def page_url(address: str, tokens: StatusTokens | None) -> str:
     """Return the URL that opens the status page at ``address``."""
-    return f"http://{address}/" + (f"?token={token}" if token is not None else "")
+    return f"http://{address}/" + (f"?token={tokens()[0]}" if tokens is not None else "")
 
 
 class StatusServer:
@@ -94,7 +94,7 @@ class StatusServer:
         )
 
     async def start(
-        self, host: str, port: int, advertise: str | None = None, token: str | None = None
+        self, host: str, port: int, advertise: str | None = None, tokens: StatusTokens | None = None
     ) -> str:
         """Start listening.
 
@@ -104,7 +104,8 @@ class StatusServer:
             port: Port to bind, or 0 for any free port.
             advertise: The host at which other machines reach this one; by default an IP address. It
                 replaces a wildcard `host` in the returned address.
-            token: If given, every request for the status must present it; the probes need none.
+            tokens: If given, every request for the status must present one of the tokens that it lists
+                at that time; the probes need none.
 
         Returns:
             The server's address, such as ``127.0.0.1:41234``.
@@ -123,18 +124,18 @@ class StatusServer:
             bound = advertise or await asyncio.to_thread(reachable_address, (), listener.family)
         self.address = join_address(bound, bound_port)
         names = host, socket.gethostname(), advertise or host
-        self._accepting = asyncio.create_task(self._accept(listener, names, token))
+        self._accepting = asyncio.create_task(self._accept(listener, names, tokens))
         return self.address
 
     async def _accept(
-        self, listener: socket.socket, names: Sequence[str], token: str | None
+        self, listener: socket.socket, names: Sequence[str], tokens: StatusTokens | None
     ) -> None:
         """Accept connections one at a time, so that a burst cannot exceed the limit."""
         loop = asyncio.get_running_loop()
         while True:
             await _until_readable(listener)
             try:
-                http = self._http = self._http or await self._open_http(names, token)
+                http = self._http = self._http or await self._open_http(names, tokens)
                 await loop.connect_accepted_socket(http, listener.accept()[0])
             except (BlockingIOError, ConnectionError):
                 pass  # the client has already disconnected
@@ -143,12 +144,12 @@ class StatusServer:
                 log.error(text, ACCEPT_RETRY_INTERVAL, error)
                 await asyncio.sleep(ACCEPT_RETRY_INTERVAL)
 
-    async def _open_http(self, names: Sequence[str], token: str | None) -> HttpServer:
+    async def _open_http(self, names: Sequence[str], tokens: StatusTokens | None) -> HttpServer:
         await asyncio.to_thread(importlib.import_module, "paramserver.monitor.status.routes")
         from paramserver.monitor.status.connections import HttpServer
         from paramserver.monitor.status.routes import StatusRoutes
 
-        routes = StatusRoutes(self._status, self._ready, names, token)
+        routes = StatusRoutes(self._status, self._ready, names, tokens)
         http = HttpServer(routes.respond, self._limit)
         self._cleanup.push_async_callback(http.close, SHUTDOWN_GRACE)
         self._cleanup.callback(routes.events.close)

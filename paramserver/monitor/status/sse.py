@@ -26,11 +26,16 @@ class StatusBroadcaster:
         """End every stream after sending the current document."""
         self._closing.set()
 
-    async def stream_to(self, send: Callable[[bytes], Awaitable[None]]) -> None:
-        """Call `send` with an event now, every second, and at `close`; its errors propagate."""
+    async def stream_to(
+        self, send: Callable[[bytes], Awaitable[None]], authorized: Callable[[], bool]
+    ) -> None:
+        """Call `send` with an event now, every second, and at `close`; its errors propagate.
+
+        The stream ends once ``authorized`` returns False, as it does after its token was rotated.
+        """
         loop = asyncio.get_running_loop()
         second: float = math.floor(loop.time())
-        while True:
+        while authorized():
             if second > self._second:
                 self._event = b"data: " + self._document() + b"\n\n"
                 self._second = second

@@ -9,34 +9,37 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from paramserver import __version__
-from paramserver.config import read_private_file
+from paramserver.config import ClusterSecret, Keyring, accepted_secrets, read_private_file
 from paramserver.errors import NotReady, VersionMismatch
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BootstrapInfo:
     """What a peer needs to join its driver.
 
     Attributes:
-        secret: The cluster's secret, in hex.
+        secret: The cluster's secret. Of a keyring, the peer gets the secrets that it has when this is
+            encoded, and then follows the same file.
         join: The driver's ``host:port``.
         remote: True if a cluster manager started the peer. The peer then listens on the interface that
             reaches the driver, and exits when the driver is gone.
         version: The driver's version of this package.
     """
 
-    secret: str = field(repr=False)
+    secret: ClusterSecret = field(repr=False)
     join: str
     remote: bool = False
     version: str = __version__
 
     def encode(self) -> bytes:
         """Encode as one JSON line."""
-        return json.dumps(asdict(self)).encode() + b"\n"
+        secrets = [one.hex() for one in accepted_secrets(self.secret)]
+        path = str(self.secret.path) if isinstance(self.secret, Keyring) else None
+        return json.dumps({**vars(self), "secret": [path, *secrets]}).encode() + b"\n"
 
     @classmethod
     def decode(cls, line: bytes, source: str) -> BootstrapInfo:
@@ -53,7 +56,9 @@ class BootstrapInfo:
                     f"this machine has paramserver {__version__} and the driver has {version}: "
                     "install the same version on every machine"
                 )
-            return cls(**values)
+            path, *encoded = values.pop("secret")
+            primary, *others = map(bytes.fromhex, encoded)
+            return cls(Keyring(Path(path), [primary, *others]) if path else primary, **values)
         except (ValueError, TypeError, KeyError) as error:
             raise NotReady(f"invalid data {source} is internal to `paramserver train`") from error
 

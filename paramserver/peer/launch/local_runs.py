@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from paramserver.base import write_atomic
+from paramserver.config import ClusterSecret, Keyring
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
@@ -27,12 +28,20 @@ PUBLISHED_NAME = "paramserver-run"
 
 @dataclass(frozen=True, slots=True)
 class LocalRun:
-    """A local run's name, and its cluster's name, address and secret (hex)."""
+    """A local run's name, and its cluster's name, address and secret.
+
+    The secret is either in ``secret``, in hex, or in the file ``secret_file``, where it may be rotated.
+    """
 
     run: str
     cluster: str
     address: str
-    secret: str
+    secret: str = ""
+    secret_file: str | None = None
+
+    def read_secret(self) -> ClusterSecret:
+        """Return the cluster's current secret. Raises `ConfigurationError` if its file is invalid."""
+        return Keyring(Path(self.secret_file)) if self.secret_file else bytes.fromhex(self.secret)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,14 +53,20 @@ class LauncherRef:
 
 
 @contextlib.contextmanager
-def register_local_run(run: str, cluster: str, address: str, secret: bytes) -> Iterator[None]:
+def register_local_run(
+    run: str, cluster: str, address: str, secret: ClusterSecret
+) -> Iterator[None]:
     """Make a local run discoverable by `find_local_run` while the context is open.
 
     Best effort: if the state file cannot be written, the run continues unregistered.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError, NoWritableDirectory, NotReady):
-            info = json.dumps(asdict(LocalRun(run, cluster, address, secret.hex())))
+            if isinstance(secret, Keyring):
+                local = LocalRun(run, cluster, address, secret_file=str(secret.path))
+            else:
+                local = LocalRun(run, cluster, address, secret.hex())
+            info = json.dumps(asdict(local))
             published = stack.enter_context(publish(PUBLISHED_NAME, info.encode()))
             path = _state_dir() / f"{run}-{os.getpid()}.json"
             launcher = LauncherRef(socket.gethostname(), published)

@@ -73,6 +73,7 @@ from paramserver.rpc.wire.messages import (
     Ping,
     Pong,
     Progress,
+    Reauthenticate,
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
 from paramserver.rpc.wire.registry import RequestMessage, decode
@@ -196,7 +197,9 @@ class Connection(FrameStream):
     def _tls_error(self, error: ssl.SSLError) -> ParamserverError:
         if self.opened.done():
             return BadFrame(f"a TLS record was corrupted in transit: {describe(error)}")
-        rejection = self._credentials.rejection(error, self._handshake.me, self.address)
+        rejection = self._credentials.rejection(
+            error, self._handshake.me, self.address, is_client=self.is_client
+        )
         return rejection or ConnectionLost(f"the TLS handshake failed: {describe(error)}")
 
     def _is_other_user(self) -> bool:
@@ -233,6 +236,23 @@ class Connection(FrameStream):
             )
             self.opened.set_result(None)
             self._offer_shm()
+            self.add_close_callback(self._credentials.watch(self._check_secrets))
+            self._check_secrets()
+
+    def _check_secrets(self) -> None:
+        """Close if the remote end's secret was removed, or else announce any change of this end's."""
+        try:
+            self._handshake.check_remote()
+        except AuthenticationFailed as error:
+            self._close_with_error(error)
+            return
+        if (announcement := self._handshake.announce_secrets()) is not None:
+            self._send(announcement, _NONE, 0)
+
+    @property
+    def remote_fingerprints(self) -> list[str]:
+        """The fingerprints of the secrets that the remote end says it accepts."""
+        return self._handshake.remote_fingerprints
 
     def _on_handshake_timeout(self) -> None:
         self.reject(
@@ -352,6 +372,9 @@ class Connection(FrameStream):
             error = from_failure(message)
             self._requests_unread = isinstance(error, Unreachable)
             self._begin_close(error)
+        elif isinstance(message, Reauthenticate):
+            self._handshake.reauthenticate(message)
+            self._check_secrets()
         elif isinstance(message, OfferMemory):
             self._open_shm(message)
         elif isinstance(message, MemoryOpened):

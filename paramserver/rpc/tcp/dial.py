@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from paramserver.base import connect_to
-from paramserver.config import TlsConfig
-from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
+from paramserver.config import ClusterSecret, Keyring, TlsConfig, accepted_secrets
+from paramserver.errors import (
+    AuthenticationFailed,
+    ConfigurationError,
+    ConnectionLost,
+    ProtocolError,
+    Unreachable,
+    VersionMismatch,
+)
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.tcp import same_host
 from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
@@ -18,7 +26,7 @@ from paramserver.rpc.wire.handshake import ClientHandshake, Identity
 async def connect(
     address: str,
     identity: Identity,
-    secret: bytes,
+    secret: ClusterSecret,
     *,
     timeout: float,
     tls: TlsConfig | None = None,
@@ -28,6 +36,10 @@ async def connect(
     traffic: Traffic | None = None,
 ) -> Connection:
     """Connect to a server and complete the handshake.
+
+    A process may have missed a phase of a rotation, because it was frozen or its file came late. Its
+    keyring then ignores the file, which lacks the primary secret. So if the server refuses the keyring
+    and accepts the file's secrets, which proves that the cluster has moved on, the keyring takes them.
 
     Args:
         address: ``host:port`` or ``unix:/path``.
@@ -45,6 +57,37 @@ async def connect(
         AuthenticationFailed: The server has other credentials or belongs to another cluster.
         VersionMismatch: The server uses another protocol version.
     """
+    loop = asyncio.get_running_loop()
+    deadline, tried = loop.time() + timeout, accepted_secrets(secret)
+    attempt = partial(_connect, address, identity, tls, idle_timeout, limits, checksum, traffic)
+    try:
+        return await attempt(secret, timeout)
+    except AuthenticationFailed as refusal:
+        if not isinstance(secret, Keyring):
+            raise
+        try:
+            async with asyncio.timeout_at(deadline):
+                stored = await asyncio.to_thread(Keyring, secret.path)
+        except (ConfigurationError, TimeoutError):
+            raise refusal from None
+        if stored.secrets == tried:
+            raise
+    (await attempt(stored, max(deadline - loop.time(), 0.001))).abort()
+    secret.replace(stored.secrets)
+    return await attempt(secret, max(deadline - loop.time(), 0.001))
+
+
+async def _connect(
+    address: str,
+    identity: Identity,
+    tls: TlsConfig | None,
+    idle_timeout: float,
+    limits: Limits | None,
+    checksum: bool | None,
+    traffic: Traffic | None,
+    secret: ClusterSecret,
+    timeout: float,
+) -> Connection:
     loop = asyncio.get_running_loop()
     credentials = load_credentials(secret, tls)
 

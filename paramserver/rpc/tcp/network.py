@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.config import TlsConfig
+from paramserver.config import ClusterSecret, TlsConfig
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Handler
@@ -29,7 +29,7 @@ class TcpNetwork:
     def __init__(
         self,
         identity: Identity,
-        secret: bytes,
+        secret: ClusterSecret,
         tls: TlsConfig | None = None,
         *,
         idle_timeout: float = IDLE_TIMEOUT,

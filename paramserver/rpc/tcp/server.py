@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
-from paramserver.config import TlsConfig, is_loopback, join_address
+from paramserver.config import ClusterSecret, TlsConfig, is_loopback, join_address
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import BodyProgress, ReceiveBudget, find_stalled
@@ -45,7 +46,7 @@ class Server:
     def __init__(
         self,
         identity: Identity,
-        secret: bytes,
+        secret: ClusterSecret,
         handler: Handler,
         *,
         tls: TlsConfig | None = None,
@@ -70,6 +71,7 @@ class Server:
         self._timer: asyncio.TimerHandle | None = None
         self._arriving: dict[Connection, BodyProgress] = {}
         self._path: Path | None = None
+        self._stop_watching: Callable[[], None] | None = None
         self._connections: dict[Connection, None] = {}
         self.address = ""
 
@@ -80,6 +82,15 @@ class Server:
     def connections(self) -> list[Connection]:
         """The open connections, oldest first."""
         return list(self._connections)
+
+    def client_fingerprints(self) -> list[tuple[str, list[str]]]:
+        """Return the name of each connected process, and the fingerprints of its secrets."""
+        found = {
+            (one.remote.name, *one.remote_fingerprints)
+            for one in self._connections
+            if one.remote.name
+        }
+        return [(name, fingerprints) for name, *fingerprints in sorted(found)]
 
     async def listen(self, host: str, port: int) -> str:
         """Listen on ``host`` and ``port`` (0 picks a free one); return the bound address.
@@ -113,6 +124,8 @@ class Server:
                 "cluster.host to an address of this machine"
             ) from error
         self._timer = loop.call_later(STALL_CHECK_INTERVAL, self._close_stalled)
+        # The secrets must be current for the next client, even if no connection is open.
+        self._stop_watching = self._credentials.watch(lambda: None)
         return self.address
 
     async def announce(self, address: str) -> None:
@@ -180,6 +193,8 @@ class Server:
         """Stop listening and close every connection, within ``timeout`` seconds."""
         if self._timer is not None:
             self._timer.cancel()
+        if self._stop_watching is not None:
+            self._stop_watching()
         for server in self._servers:
             server.close()
         if self._path is not None:

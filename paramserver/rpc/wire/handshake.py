@@ -13,6 +13,11 @@ machines consume a message and return the reply to send. Both ends use the short
 Between machines, the handshake and all later frames travel inside TLS. The proofs then also cover
 the server's certificate (`channel_binding`), so they cannot be relayed from one TLS session into
 another, even by a holder of a valid certificate.
+
+Each end proves its primary secret, and accepts a proof of any secret in its keyring
+(`paramserver.config.keyring`). When its keyring changes, an end proves its primary secret again on the
+open connection, with `Reauthenticate`. A connection therefore outlives the secret that opened it, but
+only if both ends know a later one.
 """
 
 from __future__ import annotations
@@ -23,10 +28,11 @@ import os
 from dataclasses import dataclass
 
 from paramserver.base import MIN_IDLE_TIMEOUT, secret_file_name
+from paramserver.config import ClusterSecret, accepted_secrets, fingerprint
 from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.rpc.wire.codec import pack
 from paramserver.rpc.wire.frames import PROTOCOL
-from paramserver.rpc.wire.messages import Challenge, Hello, Proof, Welcome
+from paramserver.rpc.wire.messages import Challenge, Hello, Proof, Reauthenticate, Welcome
 
 NONCE_SIZE = 16
 MAX_NAME = 200
@@ -82,10 +88,16 @@ class _Handshake:
 
     Over TLS, set ``binding`` before the first message. Once ``done`` is True, ``remote`` and the
     negotiated ``idle_timeout`` are set.
+
+    Attributes:
+        remote_fingerprints: The fingerprints of the secrets that the remote end says it accepts.
     """
 
+    _purpose: str
+    _remote_purpose: str
+
     def __init__(
-        self, me: Identity, secret: bytes, idle_timeout: float, nonce: bytes | None = None
+        self, me: Identity, secret: ClusterSecret, idle_timeout: float, nonce: bytes | None = None
     ) -> None:
         self.me = me
         self._secret = secret
@@ -94,12 +106,70 @@ class _Handshake:
         self.remote: Identity | None = None
         self.binding = b""
         self.done = False
+        self.remote_fingerprints: list[str] = []
+        self._transcript: tuple[Hello, Identity, bytes] | None = None
+        self._announced: tuple[bytes, ...] = ()
+        self._remote_proof = b""
+        self._remote_secret: bytes | None = None
+
+    def announce_secrets(self) -> Reauthenticate | None:
+        """Return the message to send if the remote end does not know this end's current secrets."""
+        secrets = accepted_secrets(self._secret)
+        if secrets == self._announced:
+            return None
+        self._announced = secrets
+        return Reauthenticate(self._proof(secrets[0], self._purpose), [*map(fingerprint, secrets)])
+
+    def reauthenticate(self, message: Reauthenticate) -> None:
+        """Record the remote end's new proof. Call `check_remote` next."""
+        self._remote_proof, self.remote_fingerprints = message.proof, message.fingerprints
+
+    def check_remote(self) -> None:
+        """Raise `AuthenticationFailed` if the secret that the remote end has proved was removed."""
+        if not self._accepts_remote():
+            assert self.remote is not None
+            raise AuthenticationFailed(
+                f"{self.me} no longer accepts the secret of {self.remote.name}: give both the "
+                "current secret file"
+            )
+
+    def _accepts_remote(self) -> bool:
+        """Return True if the remote end has proved a secret that this end accepts now.
+
+        A proof of an unknown secret is kept, and does not cancel the earlier one. For example, the
+        remote end may switch to a new secret before this end's file has it. The connection then rests
+        on the old secret, until the new one arrives here and the kept proof can be verified.
+        """
+        secrets = accepted_secrets(self._secret)
+        for secret in secrets:
+            if self._remote_proves(secret):
+                self._remote_secret = secret
+        return self._remote_secret in secrets
+
+    def _verify_first_proof(self, proof: bytes) -> bool:
+        self._remote_proof = proof
+        if not self._accepts_remote():
+            return False
+        assert self._remote_secret is not None
+        self.remote_fingerprints = [fingerprint(self._remote_secret)]
+        return True
+
+    def _first_proof(self) -> bytes:
+        self._announced = accepted_secrets(self._secret)[:1]
+        return self._proof(self._announced[0], self._purpose)
+
+    def _remote_proves(self, secret: bytes) -> bool:
+        return hmac.compare_digest(self._proof(secret, self._remote_purpose), self._remote_proof)
+
+    def _proof(self, secret: bytes, purpose: str) -> bytes:
+        assert self._transcript is not None
+        return _derive(secret, self.binding, purpose, *self._transcript)
 
 
 class ClientHandshake(_Handshake):
     """The client's side of the connection handshake, as a state machine."""
 
-    _challenged = False
+    _purpose, _remote_purpose = "client", "server"
 
     @property
     def hello(self) -> Hello:
@@ -114,21 +184,17 @@ class ClientHandshake(_Handshake):
             AuthenticationFailed: The server belongs to another cluster or has another secret.
             BadMessage: The message is invalid or out of order.
         """
-        if isinstance(message, Challenge) and not self._challenged:
-            self._challenged = True
+        if isinstance(message, Challenge) and self._transcript is None:
             _check_greeting(message)
             server = Identity(message.cluster, message.name, message.incarnation, message.role)
-            transcript = self.hello, server, message.nonce
-            expected = _derive(self._secret, self.binding, "server", *transcript)
+            self._transcript = self.hello, server, message.nonce
             if server.cluster != self.hello.cluster:
                 raise _cluster_mismatch(self.hello.cluster, server.cluster)
-            if not hmac.compare_digest(expected, message.proof):
-                without_secret = _derive(b"", self.binding, "server", *transcript)
-                theirs = not hmac.compare_digest(without_secret, message.proof)
+            if not self._verify_first_proof(message.proof):
+                theirs = not self._remote_proves(b"")
                 raise secret_mismatch(self.hello.name, bool(self._secret), server, theirs)
             self.remote = server
-            proof = _derive(self._secret, self.binding, "client", *transcript)
-            return Proof(proof, self.idle_timeout)
+            return Proof(self._first_proof(), self.idle_timeout)
         if isinstance(message, Welcome) and self.remote is not None:
             self.idle_timeout = _negotiate_idle_timeout(self.idle_timeout, message.idle_timeout)
             self.done = True
@@ -139,7 +205,7 @@ class ClientHandshake(_Handshake):
 class ServerHandshake(_Handshake):
     """The server's side of the connection handshake, as a state machine."""
 
-    _hello: Hello | None = None
+    _purpose, _remote_purpose = "server", "client"
 
     def receive(self, message: object) -> Challenge | Welcome:
         """Process the client's next message; return the reply to send.
@@ -148,20 +214,18 @@ class ServerHandshake(_Handshake):
             AuthenticationFailed: The client belongs to another cluster or has another secret.
             BadMessage: The message is invalid or out of order.
         """
-        if isinstance(message, Hello) and self._hello is None:
+        if isinstance(message, Hello) and self._transcript is None:
             _check_greeting(message)
             if message.cluster != self.me.cluster:
                 raise _cluster_mismatch(message.cluster, self.me.cluster)
-            self._hello = message
             me = self.me
-            proof = _derive(self._secret, self.binding, "server", message, me, self._nonce)
+            self._transcript = message, me, self._nonce
+            proof = self._first_proof()
             return Challenge(me.cluster, me.name, me.incarnation, me.role, self._nonce, proof)
-        if isinstance(message, Proof) and self._hello is not None and not self.done:
-            hello = self._hello
-            expected = _derive(self._secret, self.binding, "client", hello, self.me, self._nonce)
-            if not hmac.compare_digest(expected, message.proof):
-                without_secret = _derive(b"", self.binding, "client", hello, self.me, self._nonce)
-                theirs = not hmac.compare_digest(without_secret, message.proof)
+        if isinstance(message, Proof) and self._transcript is not None and not self.done:
+            hello = self._transcript[0]
+            if not self._verify_first_proof(message.proof):
+                theirs = not self._remote_proves(b"")
                 raise secret_mismatch(hello.name, theirs, self.me, bool(self._secret))
             self.remote = Identity(hello.cluster, hello.name, hello.incarnation, hello.role)
             self.done = True

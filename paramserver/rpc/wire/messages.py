@@ -6,7 +6,14 @@ from typing import Annotated
 
 from pydantic import Field
 
+from paramserver.config import MAX_SECRETS
 from paramserver.rpc.wire.registry import FAILURE, PROGRESS, message
+
+Fingerprints = Annotated[
+    list[Annotated[str, Field(pattern="^[0-9a-f]{8}$")]],
+    Field(min_length=1, max_length=MAX_SECRETS),
+]
+"""The fingerprints of the secrets that a process accepts, that of its primary secret first."""
 
 
 @message(1)
@@ -49,6 +56,18 @@ class Welcome:
     """
 
     idle_timeout: float
+
+
+@message(11)
+class Reauthenticate:
+    """Tells the remote end of an open connection which secrets the sender holds now.
+
+    ``proof`` is what the sender would have sent in the handshake with its new primary secret.
+    ``fingerprints`` are only shown to operators, and prove nothing.
+    """
+
+    proof: bytes
+    fingerprints: Fingerprints
 
 
 @message(FAILURE)

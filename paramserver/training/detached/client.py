@@ -15,7 +15,7 @@ from typing import Any
 from paramserver.base import Backoff, echo, gather_or_cancel, new_identity, open_atomic
 from paramserver.checkpoint import decode_manifest
 from paramserver.cluster import Coordinator, MemberInfo, connect_observer
-from paramserver.config import ClusterConfig
+from paramserver.config import ClusterConfig, ClusterSecret
 from paramserver.errors import (
     AuthenticationFailed,
     BlobUnavailable,
@@ -61,7 +61,7 @@ MAX_STALE_READS = 10
 
 @contextlib.asynccontextmanager
 async def connect_stored_runs(
-    cluster: ClusterConfig, join: str | None, secret: bytes
+    cluster: ClusterConfig, join: str | None, secret: ClusterSecret
 ) -> AsyncIterator[StoredRuns]:
     """Connect to the cluster at ``join``, or at its ZooKeeper, without becoming a member.
 

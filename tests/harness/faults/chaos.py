@@ -90,6 +90,7 @@ def exactly_once(
         typer.Option(help="Kill shards, freeze them, or cut their links in one direction."),
     ] = "kill",
     sparse: Annotated[bool, typer.Option("--sparse", help="Push to a sparse table.")] = False,
+    rotate: Annotated[bool, typer.Option("--rotate", help="Keep rotating the secret.")] = False,
     seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     zookeeper: AtZooKeeper = False,
     as_json: AsJson = False,
@@ -97,13 +98,22 @@ def exactly_once(
     """Fail shards while clients push over lossy links; check that each push is applied once."""
     from tests.harness.faults.exactly_once import trial
 
+    if rotate and fault == "cut":
+        raise typer.BadParameter("--fault cut reads the handshakes, which a secret would encrypt")
     run_seed = _seed(seed)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with _environment("exactly-once-", zookeeper) as (directory, zookeeper_address):
             yield asdict(
                 await trial.run_trial(
-                    fault, run_seed, pushes, kills, directory, zookeeper_address, sparse=sparse
+                    fault,
+                    run_seed,
+                    pushes,
+                    kills,
+                    directory,
+                    zookeeper_address,
+                    sparse=sparse,
+                    rotate=rotate,
                 )
             )
 

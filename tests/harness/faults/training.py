@@ -266,7 +266,7 @@ class Killer:
     async def inject(self, launcher: int, run: str) -> None:
         """Kill peers of a run; ``launcher`` is the process that started them."""
         presence = find_local_run(run)
-        secret = bytes.fromhex(presence.secret)
+        secret = presence.read_secret()
         async with open_client(
             Client, [presence.address], cluster=presence.cluster, secret=secret, timeout=TIMEOUT
         ) as client:

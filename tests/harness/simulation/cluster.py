@@ -15,6 +15,7 @@ from paramserver.cluster.coordination.store.embedded import EmbeddedStore
 from paramserver.cluster.coordination.store.interface import Op
 from paramserver.cluster.coordination.store.messages import Transact
 from paramserver.cluster.coordination.store.tree import Tree
+from paramserver.config.secrets import StatusTokens
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
@@ -42,7 +43,7 @@ class StatusStub:
         self.ready = ready
 
     async def start(
-        self, host: str, port: int, advertise: str | None = None, token: str | None = None
+        self, host: str, port: int, advertise: str | None = None, tokens: StatusTokens | None = None
     ) -> str:
         """Return an empty address, because nothing listens."""
         return ""

@@ -162,6 +162,10 @@ class SimulatedListener:
     async def announce(self, address: str) -> None:
         """Do nothing: the simulated network has no same-host shortcut."""
 
+    def client_fingerprints(self) -> list[tuple[str, list[str]]]:
+        """Return nothing: the simulated network has no secrets."""
+        return []
+
     async def close(self, timeout: float) -> None:
         """Stop listening, and close every link."""
         self.fabric.listeners.pop(self.address, None)

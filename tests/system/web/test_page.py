@@ -104,7 +104,7 @@ async def test_cluster_section(tab: Tab) -> None:
 
 async def test_page_passes_its_token_on(tab: Tab) -> None:
     server = StatusServer(lambda: tab.document, lambda: ("ok", "ok"))
-    address = await server.start("127.0.0.1", 0, token="abc")
+    address = await server.start("127.0.0.1", 0, tokens=lambda: ["abc"])
     try:
         await tab.page.goto(f"http://{address}/?token=abc")
         await tab.expect_text("#connection", "live")

@@ -33,7 +33,7 @@ from nodes.run import RECIPE_FILE
 from paramserver.base import POLL_INTERVAL, echo, new_identity, run_loop
 from paramserver.checkpoint import open_storage
 from paramserver.cli import start_logging
-from paramserver.config import RECIPE_TASK, parse_strict
+from paramserver.config import RECIPE_TASK, ClusterSecret, parse_strict
 from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
 from paramserver.monitor import ProgressLines, RunPage
 from paramserver.peer import DriverJob, Peer, die_with_launcher, read_bootstrap_info
@@ -148,7 +148,7 @@ class HostedRun:
         yield peer
 
 
-async def _drive(job: DriverJob, secret: bytes, join: str | None, directory: Path) -> None:
+async def _drive(job: DriverJob, secret: ClusterSecret, join: str | None, directory: Path) -> None:
     storage = open_storage(job.config.cluster)
     assert storage is not None
     writer = RunWriter(StoredRun(storage, job.state.run), job.state, directory)
@@ -173,7 +173,7 @@ def main(job_file: str, lifeline: int) -> int:
 
         async def drive() -> None:
             try:
-                await _drive(job, bytes.fromhex(info.secret), info.join or None, directory)
+                await _drive(job, info.secret, info.join or None, directory)
             except ParamserverError as error:
                 echo(str(error))
                 os._exit(error.exit_code)  # without waiting for a thread that the storage blocks

@@ -9,6 +9,7 @@ Import this module lazily: a cluster on one machine never needs `cryptography`.
 from __future__ import annotations
 
 import hmac
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -27,36 +28,47 @@ _MEMBER = x509.Name.from_rfc4514_string("CN=paramserver member")
 class Issued(NamedTuple):
     """The TLS credentials that `issue` generates for one member of a cluster, in PEM format.
 
-    They are the certificate authority's certificate, and the member's certificate and private key.
+    They are the certificates of the trusted authorities, and the member's certificate and private key.
     """
 
-    authority: str
+    authorities: str
     certificate: str
     key: str
 
 
-def issue(secret: bytes) -> Issued:
+def issue(secrets: Sequence[bytes]) -> Issued:
     """Generate a private key and a TLS certificate for one member of the cluster.
 
-    The certificate is signed by a certificate authority whose key is derived from the cluster's
-    ``secret``.
-    """
-    seed = hmac.digest(secret, b"paramserver certificate authority", "sha256")
-    authority, key = Ed25519PrivateKey.from_private_bytes(seed), Ed25519PrivateKey.generate()
+    Each of the ``secrets`` yields a certificate authority, and the first of them signs the certificate.
 
-    def sign(name: x509.Name, subject: Ed25519PrivateKey) -> str:
-        certificate = (
+    All authorities have one name, so OpenSSL needs key identifiers to choose among several. A single
+    authority gets none. OpenSSL then tries it on the certificate of any other secret, and reports a
+    wrong signature, which tells a wrong secret from a site's certificate.
+    """
+    seeds = (hmac.digest(one, b"paramserver certificate authority", "sha256") for one in secrets)
+    authorities = [Ed25519PrivateKey.from_private_bytes(seed) for seed in seeds]
+    key = Ed25519PrivateKey.generate()
+
+    def sign(subject: Ed25519PrivateKey, authority: Ed25519PrivateKey) -> str:
+        is_authority = subject is authority
+        builder = (
             x509.CertificateBuilder()
             .issuer_name(_AUTHORITY)
-            .subject_name(name)
+            .subject_name(_AUTHORITY if is_authority else _MEMBER)
             .public_key(subject.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(NOT_BEFORE)
             .not_valid_after(NOT_AFTER)
-            .add_extension(x509.BasicConstraints(subject is authority, None), critical=True)
-            .sign(authority, None)
+            .add_extension(x509.BasicConstraints(is_authority, None), critical=True)
         )
-        return certificate.public_bytes(Encoding.PEM).decode()
+        if not is_authority:
+            issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
+            builder = builder.add_extension(issuer, critical=False)
+        elif len(authorities) > 1:
+            own = x509.SubjectKeyIdentifier.from_public_key(authority.public_key())
+            builder = builder.add_extension(own, critical=False)
+        return builder.sign(authority, None).public_bytes(Encoding.PEM).decode()
 
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return Issued(sign(_AUTHORITY, authority), sign(_MEMBER, key), private.decode())
+    trusted = "".join(sign(one, one) for one in authorities)
+    return Issued(trusted, sign(key, authorities[0]), private.decode())

@@ -5,14 +5,23 @@ This module also turns TLS failures into errors that tell the user what to fix.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import logging
 import re
 import ssl
+from collections.abc import Callable
 from typing import NamedTuple
 
 from paramserver.base import pipe_with, regular_file_size
-from paramserver.config import TlsConfig, read_private_file
+from paramserver.config import (
+    ClusterSecret,
+    Keyring,
+    TlsConfig,
+    accepted_secrets,
+    read_private_file,
+)
 from paramserver.errors import AuthenticationFailed, ConfigurationError
 from paramserver.rpc.wire.handshake import Identity, different_secrets, secret_mismatch
 
@@ -38,7 +47,7 @@ class Credentials:
     Use `load_credentials` to get the instance that all connections of the process share.
     """
 
-    def __init__(self, secret: bytes, tls: TlsConfig | None) -> None:
+    def __init__(self, secret: ClusterSecret, tls: TlsConfig | None) -> None:
         self._secret = secret
         self._site = tls if tls is not None and tls.enabled else None
         self._contexts: Contexts | None = None
@@ -57,7 +66,7 @@ class Credentials:
         return self._site is not None or (bool(self._secret) and not unix)
 
     def contexts(self) -> Contexts:
-        """Return the contexts for a new connection, after reloading renewed certificates."""
+        """Return the contexts for a new connection, with the current secrets or certificates."""
         if self._site is not None and (current := _file_versions(self._site)) != self._loaded:
             try:
                 self._contexts = _site_contexts(self._site)
@@ -67,9 +76,22 @@ class Credentials:
                 if str(error) != self._reload_error:
                     self._reload_error = str(error)
                     log.warning("keeping the previous TLS certificate: %s", error)
-        if self._contexts is None:
-            self._contexts = _derived_contexts(self._secret)
-        return self._contexts
+        return self._contexts or _derived_contexts(accepted_secrets(self._secret))
+
+    def watch(self, on_change: Callable[[], None]) -> Callable[[], None]:
+        """Follow the secret file, if there is one, until the returned function is called.
+
+        ``on_change`` is called on the running event loop after the secrets have changed.
+        """
+        if not isinstance(self._secret, Keyring):
+            return lambda: None
+        loop = asyncio.get_running_loop()
+
+        def schedule() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(on_change)
+
+        return self._secret.watch(schedule)
 
     def mode_mismatch(self, server: Identity) -> AuthenticationFailed:
         """Return the error with which ``server`` rejects a client when only one of them uses TLS."""
@@ -81,7 +103,7 @@ class Credentials:
         return secret_mismatch("the client", not self._secret, server, bool(self._secret))
 
     def rejection(
-        self, error: ssl.SSLError, me: Identity, address: str
+        self, error: ssl.SSLError, me: Identity, address: str, *, is_client: bool
     ) -> AuthenticationFailed | None:
         """Return an explanatory error if ``error`` means that a certificate was rejected, else None."""
         remote = f"the peer at {address}"
@@ -89,7 +111,8 @@ class Credentials:
             other_key = error.verify_code == _SIGNATURE_FAILURE
             text = f"{me.name} rejected the certificate of {remote}: {error.verify_message}"
         elif alert := _CERTIFICATE_ALERT.search(error.reason or ""):
-            other_key = alert[1] == "DECRYPT_ERROR"
+            # A client verifies first, so it knows that this server has a secret, and no cluster.tls.
+            other_key = alert[1] == "DECRYPT_ERROR" or (is_client and alert[1] == "UNKNOWN_CA")
             text = f"{remote} rejected the certificate of {me.name}: {describe(error)}"
         elif error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
             other_key, text = False, f"{remote} presented no certificate to {me.name}"
@@ -99,11 +122,14 @@ class Credentials:
             return AuthenticationFailed(f"{text}; check cluster.tls and the clock on both")
         if other_key:
             return different_secrets(me.name, remote, me.cluster)
+        if len(accepted_secrets(self._secret)) > 1:  # see `certificates.issue`
+            mismatch = different_secrets(me.name, remote, me.cluster)
+            return AuthenticationFailed(f"{mismatch}; or else only one of them has cluster.tls")
         return AuthenticationFailed(f"{text}; set cluster.tls on both, or on neither")
 
 
 @functools.lru_cache(maxsize=16)
-def load_credentials(secret: bytes, tls: TlsConfig | None = None) -> Credentials:
+def load_credentials(secret: ClusterSecret, tls: TlsConfig | None = None) -> Credentials:
     """Return the credentials, which all connections of the process share.
 
     Args:
@@ -137,17 +163,18 @@ def _new_contexts(certificate: str) -> Contexts:
     return Contexts(client, server, ssl.PEM_cert_to_DER_cert(certificate))
 
 
-def _derived_contexts(secret: bytes) -> Contexts:
+@functools.lru_cache(maxsize=16)
+def _derived_contexts(secrets: tuple[bytes, ...]) -> Contexts:
     from paramserver.rpc.tcp.tls.certificates import issue
 
-    assert secret, "anyone could derive the authority of an empty secret"
-    issued = issue(secret)
+    assert all(secrets), "anyone could derive the authority of an empty secret"
+    issued = issue(secrets)
     contexts = _new_contexts(issued.certificate)
     for context in (contexts.client, contexts.server):
         # The ssl module can load a private key only from a path.
         with pipe_with(issued.certificate.encode()) as chain, pipe_with(issued.key.encode()) as key:
             context.load_cert_chain(f"/dev/fd/{chain.fileno()}", f"/dev/fd/{key.fileno()}")
-        context.load_verify_locations(cadata=issued.authority)
+        context.load_verify_locations(cadata=issued.authorities)
     return contexts
 
 

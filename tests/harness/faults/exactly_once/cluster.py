@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from paramserver.base.clock import PauseAwareClock
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.map import ClusterMap
+from paramserver.config.keyring import Keyring
 from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
@@ -23,6 +24,7 @@ from tests.harness.faults.exactly_once.shards import ShardProcesses
 HOST = "host"
 """Name of the peer in this process, which holds no slices."""
 SHARDS, REPLICAS = 4, 2
+SHARD_NAMES = tuple(f"shard-{number}" for number in range(SHARDS))
 RECOVERY_TIMEOUT = 60.0
 """Seconds allowed for removing a failed shard, or for restoring full replication."""
 FAIL_POINT_TIMEOUT = 1.0
@@ -161,6 +163,7 @@ async def open_cluster(
     *,
     partitions: Partitions | None = None,
     in_process: int = 0,
+    secret_files: Mapping[str, Path] | None = None,
 ) -> AsyncIterator[ShardCluster]:
     """Start a cluster and wait until it is healthy.
 
@@ -169,16 +172,23 @@ async def open_cluster(
         zookeeper: The ZooKeeper address, or None to host the coordinator in this process.
         partitions: If given, all connections between peers go through its proxies.
         in_process: Number of shards that run in this process and are never killed.
+        secret_files: The secret file of each peer, if the cluster is to have a secret.
     """
-    shards = [f"shard-{number}" for number in range(SHARDS)]
     async with contextlib.AsyncExitStack() as stack:
         overrides = (
-            await stack.enter_async_context(partitions.between(HOST, *shards)) if partitions else {}
+            await stack.enter_async_context(partitions.between(HOST, *SHARD_NAMES))
+            if partitions
+            else {}
         )
+        for name, path in (secret_files or {}).items():
+            overrides.setdefault(name, {})["secret_file"] = path
+            if name in SHARD_NAMES[::2]:  # another address than the bound one is reached by TLS
+                overrides[name]["advertise"] = "localhost"
         cluster = ClusterConfig(
             zookeeper=ZooKeeperConfig(address=zookeeper), **overrides.get(HOST, {})
         )
-        peer = Peer(PeerConfig(cluster=cluster), new_identity(HOST), b"", candidate=False)
+        secret = Keyring(secret_files[HOST]) if secret_files else b""
+        peer = Peer(PeerConfig(cluster=cluster), new_identity(HOST), secret, candidate=False)
         await stack.enter_async_context(peer.running())
         options = [
             *(("--join", peer.address) if zookeeper is None else ("--zookeeper", zookeeper)),
@@ -188,9 +198,9 @@ async def open_cluster(
         processes = stack.enter_context(ShardProcesses(directory, options, overrides))
         result = ShardCluster(peer, processes, partitions or Partitions())
         stack.push_async_callback(cancel_and_wait, asyncio.create_task(result.watch_clock()))
-        for name in shards[:in_process]:
+        for name in SHARD_NAMES[:in_process]:
             await stack.enter_async_context(_local_shard(name, cluster, peer.address).running())
-        for name in shards[in_process:]:
+        for name in SHARD_NAMES[in_process:]:
             result.start(name)
         await result.until_healthy()
         yield result

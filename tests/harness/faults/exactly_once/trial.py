@@ -6,6 +6,9 @@ push must be applied exactly once, and an unacknowledged push at most once.
 A frozen shard resumes after its session has expired, and still believes that it is a primary. A
 partitioned shard stays cut off in one direction until its slices have failed over. In both cases
 some clients keep a stale cluster map, so they continue to push to and read from the old primary.
+
+The cluster's secret may be rotated all the while. Each peer then has a secret file of its own, and the
+clients share one.
 """
 
 from __future__ import annotations
@@ -28,17 +31,19 @@ from paramserver.base.spans import Span
 from paramserver.client.connect import Client, connect
 from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import RemoteMap
+from paramserver.config.keyring import Keyring
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity
 from paramserver.shard.messages import Push
-from tests.harness.faults.exactly_once.cluster import ShardCluster, open_cluster
+from tests.harness.faults.exactly_once.cluster import HOST, SHARD_NAMES, ShardCluster, open_cluster
 from tests.harness.faults.exactly_once.fail_points import POINTS
 from tests.harness.faults.exactly_once.links import LossyLinks
 from tests.harness.faults.exactly_once.marks import Marks
 from tests.harness.faults.exactly_once.partitions import Partitions
 from tests.harness.faults.exactly_once.readers import Reader
+from tests.harness.faults.exactly_once.rotation import Rotation
 from tests.harness.faults.exactly_once.tables import TABLE, DenseMarks, MarkedTable, SparseMarks
 
 CLIENTS = 8
@@ -54,6 +59,8 @@ MIN_ACK_RATE = 0.99
 """Fraction of pushes that must be acknowledged; the rest may time out on the lossy links."""
 MAX_LISTED = 5
 """Maximum number of pushes listed for each kind of failure."""
+CLIENT = "client"
+"""The holder of the clients' secret file."""
 
 Fault = Literal["kill", "freeze", "cut"]
 
@@ -64,6 +71,7 @@ class Outcome:
 
     Attributes:
         at_fail_points: Kills that happened at a fail point.
+        rotations: Completed rotations of the secret.
         missed: Pushes that a reader should have seen but did not.
         recovery_median: Median seconds from a fault to the first acknowledged push, over the
             victim's slices.
@@ -76,6 +84,7 @@ class Outcome:
     at_fail_points: int = 0
     freezes: int = 0
     cuts: int = 0
+    rotations: int = 0
     acknowledged: int = 0
     lost: int = 0
     doubled: int = 0
@@ -92,8 +101,17 @@ class Trial:
     """Runs pushing clients while shards fail."""
 
     def __init__(
-        self, cluster: ShardCluster, fault: Fault, seed: int, pushes: int, *, sparse: bool
+        self,
+        cluster: ShardCluster,
+        fault: Fault,
+        seed: int,
+        pushes: int,
+        *,
+        sparse: bool,
+        rotation: Rotation | None,
     ) -> None:
+        self._rotation = rotation
+        self._secret_file = rotation.files[CLIENT] if rotation is not None else None
         self._cluster = cluster
         self._fault = fault
         self._rng = random.Random(seed)
@@ -114,7 +132,7 @@ class Trial:
 
     async def run(self, faults: int) -> Outcome:
         """Inject ``faults`` faults during the pushes, then verify the weights."""
-        async with connect(self._cluster.address) as client:
+        async with connect(self._cluster.address, secret_file=self._secret_file) as client:
             await self._kind.create(client, self._marks)
             started = time.monotonic()
             await self._push_all(faults)
@@ -143,22 +161,37 @@ class Trial:
                 for _ in range(CONCURRENCY)
             ]
             working += [group.create_task(reader.run()) for reader in self._readers]
+            injected = asyncio.Event()
+            rotating = group.create_task(self._rotate(injected))
             try:
                 await self._inject(faults)
             except NotReady as error:
                 self._outcome.failures.append(str(error))
+            injected.set()
             await self._drain()
+            await rotating
             for links, _ in writers:
                 await links.until_arrived()
             for task in working:
                 task.cancel()
+
+    async def _rotate(self, injected: asyncio.Event) -> None:
+        """Rotate the secret, if the trial has one, until all faults have been ``injected``."""
+        if self._rotation is None:
+            return
+        try:
+            await self._rotation.run(self._cluster.config, self._cluster.address, injected.is_set)
+        except NotReady as error:
+            self._outcome.failures.append(str(error))
+        self._outcome.rotations = self._rotation.completed
 
     @contextlib.asynccontextmanager
     async def _lossy_client(self) -> AsyncIterator[tuple[LossyLinks, MarkedTable]]:
         """Connect a client over links that lose pushes."""
         cluster, me = self._cluster.config, new_identity(None)
         identity = Identity(cluster.name, me.name, me.incarnation, "client")
-        network = TcpNetwork(identity, b"", idle_timeout=idle_timeout_for(cluster.timeout))
+        secret = Keyring(self._secret_file) if self._secret_file is not None else b""
+        network = TcpNetwork(identity, secret, idle_timeout=idle_timeout_for(cluster.timeout))
         links = LossyLinks(network, self._rng, self._record_recovery)
         maps = RemoteMap(links, [self._cluster.address])
         try:
@@ -306,8 +339,15 @@ async def run_trial(
     zookeeper: str | None = None,
     *,
     sparse: bool = False,
+    rotate: bool = False,
 ) -> Outcome:
     """Run a trial; see `open_cluster` for ``directory`` and ``zookeeper``."""
     partitions = Partitions() if fault == "cut" else None
-    async with open_cluster(directory, zookeeper, partitions=partitions) as cluster:
-        return await Trial(cluster, fault, seed, pushes, sparse=sparse).run(faults)
+    rotation = Rotation(directory, [HOST, CLIENT, *SHARD_NAMES], seed) if rotate else None
+    files = rotation.files if rotation is not None else None
+    async with open_cluster(
+        directory, zookeeper, partitions=partitions, secret_files=files
+    ) as cluster:
+        return await Trial(cluster, fault, seed, pushes, sparse=sparse, rotation=rotation).run(
+            faults
+        )

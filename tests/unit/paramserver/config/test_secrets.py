@@ -5,14 +5,19 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.config.keyring import Keyring, accepted_secrets
 from paramserver.config.secrets import (
     create_secret_file,
     read_secret,
-    read_secret_file,
-    read_status_token,
+    read_status_tokens,
 )
 from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
+
+
+def read_secret_file(path: Path) -> bytes:
+    (secret,) = Keyring(path).secrets
+    return secret
 
 
 def test_secret_is_stripped(tmp_path: Path) -> None:
@@ -43,6 +48,9 @@ def test_only_a_root_owned_secret_may_be_group_readable(tmp_path: Path) -> None:
         (b"x" * 40, 0o644, "accessible to other users; run `chmod 600 .* container with mode 0440"),
         (b"x" * 40, 0o620, "accessible to other users"),
         (b"x" * 70_000, 0o600, "over 64 KiB"),
+        (b"x" * 40 + b"\n\n" + b"y" * 31, 0o600, "line 3 is shorter than 32 bytes"),
+        (b"x" * 40 + b"\n# " + b"y" * 40, 0o600, "line 2 is a comment"),
+        (b"\n".join(b"%040d" % number for number in range(9)), 0o600, "over 8 secrets"),
     ],
 )
 def test_invalid_secret_is_rejected(tmp_path: Path, content: bytes, mode: int, words: str) -> None:
@@ -96,15 +104,15 @@ def test_default_secret_is_for_its_cluster_beyond_loopback(
     monkeypatch.setenv("HOME", str(tmp_path))
     create_secret_file(path := tmp_path / ".paramserver-local.secret")
     secret = read_secret(PeerConfig.model_validate({"cluster": cluster}), join)
-    assert secret == (read_secret_file(path) if used else b"")
+    assert accepted_secrets(secret) == (read_secret_file(path) if used else b"",)
 
 
 def test_status_token_comes_from_its_file_or_the_secret(tmp_path: Path) -> None:
-    assert read_status_token(StatusConfig(), b"") is None
-    assert len({read_status_token(StatusConfig(), secret) for secret in (b"a", b"a", b"b")}) == 2
+    assert read_status_tokens(StatusConfig(), b"")() == []
+    assert len({read_status_tokens(StatusConfig(), one)()[0] for one in (b"a", b"a", b"b")}) == 2
     create_secret_file(path := tmp_path / "token")
-    assert read_status_token(StatusConfig(token_file=path), b"a") == path.read_text().strip()
+    assert read_status_tokens(StatusConfig(token_file=path), b"a")() == path.read_text().split()
     for invalid in ("x" * 31, "x" * 32 + "&", "é" * 32):
         path.write_text(invalid)
         with pytest.raises(ConfigurationError, match=f"^status.token_file: {path}: must have 32"):
-            read_status_token(StatusConfig(token_file=path), b"a")
+            read_status_tokens(StatusConfig(token_file=path), b"a")

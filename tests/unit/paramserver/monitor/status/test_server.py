@@ -11,6 +11,7 @@ import resource
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -23,6 +24,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from yarl import URL
 
 from paramserver.base.hosts import reachable_address
+from paramserver.config.keyring import Keyring
+from paramserver.config.secrets import read_status_tokens
+from paramserver.config.sections import StatusConfig
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.monitor.status import server as server_module
 from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
@@ -174,7 +178,7 @@ async def test_readyz_lists_problems_runs_and_checkpoints_only_with_the_token() 
         "map": {"tables": {**tables, "volatile": {"checkpoint_age": None, "rows": {}}}},
     }
     server = StatusServer(lambda: document, lambda: ("degraded", "first"))
-    address = await server.start("127.0.0.1", 0, token="right")
+    address = await server.start("127.0.0.1", 0, tokens=lambda: ["right"])
     try:
         async with ClientSession(f"http://{address}", raise_for_status=True) as session:
             assert await (await session.get("/readyz?token=wrong")).text() == "degraded: first\n"
@@ -469,7 +473,7 @@ async def test_close_takes_under_a_second_with_stalled_clients(peer: Peer) -> No
 
 async def test_token_is_required_except_for_probes(peer: Peer) -> None:
     server = StatusServer(lambda: peer.document, lambda: peer.ready)
-    address = await server.start("127.0.0.1", 0, token="right")
+    address = await server.start("127.0.0.1", 0, tokens=lambda: ["right"])
 
     async def status(path: str, **headers: str) -> int:
         async with ClientSession() as session:
@@ -488,5 +492,25 @@ async def test_token_is_required_except_for_probes(peer: Peer) -> None:
         for path in ("/livez", "/readyz", "/static/page.js"):
             assert await status(path) == 200
         assert await status("/static/../status") == 404
+    finally:
+        await server.close()
+
+
+async def test_token_follows_a_rotation_of_the_secret(peer: Peer, tmp_path: Path) -> None:
+    keyring = Keyring(tmp_path / "secret", [b"old", b"new"])
+    tokens = read_status_tokens(StatusConfig(), keyring)
+    old, new = tokens()
+    server = StatusServer(lambda: peer.document, lambda: peer.ready)
+    address = await server.start("127.0.0.1", 0, tokens=tokens)
+    try:
+        async with ClientSession(f"http://{address}") as session:
+            assert (await session.get(f"/status?token={new}")).status == 200
+            stream = await session.get(f"/events?token={old}")
+            assert stream.status == 200
+            keyring.replace((b"new",))
+            async with asyncio.timeout(30):
+                await stream.read()  # until the stream ends
+            assert (await session.get(f"/status?token={old}")).status == 401
+            assert (await session.get(f"/status?token={new}")).status == 200
     finally:
         await server.close()

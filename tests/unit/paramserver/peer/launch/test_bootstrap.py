@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.config.keyring import Keyring
 from paramserver.errors import ConfigurationError, NotReady, VersionMismatch
 from paramserver.peer.launch.bootstrap import BootstrapInfo
 
-INFO = BootstrapInfo("ab" * 32, "10.0.0.5:7000", remote=True)
+INFO = BootstrapInfo(b"ab" * 32, "10.0.0.5:7000", remote=True)
 
 
 def test_file_is_private_and_replaces_a_planted_link(tmp_path: Path) -> None:
@@ -21,8 +22,16 @@ def test_file_is_private_and_replaces_a_planted_link(tmp_path: Path) -> None:
         BootstrapInfo.read(path)
 
 
+def test_a_peer_starts_with_the_current_secrets_whatever_their_file_holds(tmp_path: Path) -> None:
+    keyring = Keyring(tmp_path / "missing", [b"old"])
+    info = BootstrapInfo(keyring, "10.0.0.5:7000")
+    keyring.replace((b"new", b"old"))
+    received = BootstrapInfo.decode(info.encode(), "in a test").secret
+    assert (received.path, received.secrets) == (keyring.path, (b"new", b"old"))
+
+
 def test_secret_is_not_printed() -> None:
-    assert INFO.secret not in repr(INFO)
+    assert "abab" not in repr(INFO)
 
 
 def test_another_version_is_named_even_if_its_fields_differ() -> None:

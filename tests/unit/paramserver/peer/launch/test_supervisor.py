@@ -34,7 +34,7 @@ class ScriptedLauncher:
         commands = dict.fromkeys(self.statuses, PeerCommand("paramserver", ()))
         config = LaunchConfig.model_validate({"on": on, "queue_timeout": 100.0})
         job = LaunchJob("run", commands, min_peers, config, directory)
-        bootstrap = BootstrapInfo("00", "host:1", remote=on != "local")
+        bootstrap = BootstrapInfo(b"0", "host:1", remote=on != "local")
         self.supervisor = Supervisor(self, job, commands, bootstrap, self.reports.append, 60.0)
 
     def connect(self) -> str:
@@ -214,7 +214,7 @@ def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> No
     launcher.statuses |= {"shard-0": RUNNING, "shard-1": QUEUED}
     commands = dict.fromkeys(launcher.statuses, PeerCommand("paramserver", ()))
     job = LaunchJob("run", commands, 3, LaunchConfig(on="slurm"), tmp_path)
-    supervisor = Supervisor(launcher, job, ("peer-0", "peer-1"), BootstrapInfo("00", "host:1"))
+    supervisor = Supervisor(launcher, job, ("peer-0", "peer-1"), BootstrapInfo(b"0", "host:1"))
     supervisor.poll(0)
     assert supervisor.waits_for == "slurm to start 1 peer (Resources)"
 
