@@ -22,7 +22,7 @@ from paramserver.training import Result
 if TYPE_CHECKING:
     from nodes.frameworks.messages import Line
 
-LISTEN_HELP = "Let workers on other machines join at this address; needs --secret-file."
+LISTEN_HELP = "Let workers on other machines join at this address; needs a secret file."
 
 
 def run(

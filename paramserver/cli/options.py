@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -17,12 +16,11 @@ from paramserver.config import (
     PeerConfig,
     ZooKeeperConfig,
     check_join,
-    default_secret_file,
     load,
     read_document,
     split_address,
 )
-from paramserver.errors import ConfigurationError, NotReady, UserError
+from paramserver.errors import NotReady, UserError
 
 
 def panel_option(panel: str, text: str, metavar: str | None = None, name: str | None = None) -> Any:
@@ -105,17 +103,8 @@ class ClusterOptions:
             UserError: The options conflict, or the configuration is invalid.
         """
         check_single_cluster(self.join, self.zookeeper)
-        file, sets, flags = self.config, self.set_, self.flags() | (more or {})
-        try:
-            return load_peer(file, sets, flags).config
-        except ConfigurationError:
-            # This raises every error again, except for the lack of a secret.
-            others = [text for text in sets or () if not text.startswith("cluster.insecure")]
-            cluster = load_peer(file, others, {**flags, "cluster.insecure": True}).config.cluster
-            default = default_secret_file(cluster.name)
-            if default is None or not (may_start or os.path.exists(default)):
-                raise
-        return load_peer(file, sets, {**flags, "cluster.secret_file": default}).config
+        flags = self.flags() | (more or {})
+        return load_peer(self.config, self.set_, flags, creates_secret=may_start).config
 
 
 @dataclass(frozen=True)
@@ -151,12 +140,23 @@ class PeerOptions(ClusterOptions):
 
 
 def load_peer(
-    file: Path | None, sets: list[str] | None, flags: dict[str, object]
+    file: Path | None,
+    sets: list[str] | None,
+    flags: dict[str, object],
+    *,
+    creates_secret: bool = False,
 ) -> LoadedConfig[PeerConfig]:
     """Load a peer's configuration: file, environment, ``--set`` and the options in ``flags``."""
     document = read_document(file) if file is not None else None
     name = str(file or "configuration")
-    return load(PeerConfig, document=document, name=name, sets=sets or (), flags=flags)
+    return load(
+        PeerConfig,
+        document=document,
+        name=name,
+        sets=sets or (),
+        flags=flags,
+        creates_secret=creates_secret,
+    )
 
 
 def without_zookeeper(config: PeerConfig) -> PeerConfig:

@@ -25,6 +25,8 @@ from paramserver.config.documents import dotted, leaves, split_key
 from paramserver.config.error_messages import error_key, format_error, relevant_errors
 from paramserver.config.fields import accepts_list, annotation_at
 from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source, given_twice
+from paramserver.config.secrets import default_secret_file
+from paramserver.config.sections import ClusterConfig
 from paramserver.errors import ConfigurationError
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -49,8 +51,12 @@ def load(
     aliases: Mapping[str, str] | None = None,
     sets: Sequence[str] = (),
     flags: Mapping[str, object] | None = None,
+    creates_secret: bool = False,
 ) -> LoadedConfig[Model]:
     """Merge the configuration layers and validate them as ``model``.
+
+    If ``cluster.host`` needs a secret and none is configured, ``cluster.secret_file`` becomes the
+    cluster's default secret file, provided that it exists.
 
     Args:
         model: The configuration's pydantic model; its nested models are the sections.
@@ -62,6 +68,7 @@ def load(
         aliases: Additional environment variables, mapped to the dotted keys that they set.
         sets: ``key=value`` overrides from the command line, such as ``train.learning_rate=0.05``.
         flags: Typed command-line values by dotted key; None means not given.
+        creates_secret: True if the caller creates the default secret file, which then need not exist.
 
     Returns:
         The validated configuration and the source of each value.
@@ -87,7 +94,7 @@ def load(
             raise given_twice(dotted(path), old, new)
         _warn_once(describe_repeated(dotted(path), old, new))
     try:
-        config = model.model_validate(layers.merged)
+        config = _validate(model, layers, creates_secret)
     except ValidationError as error:
         lines = [
             f"{layers.locate(error_key(detail), name)}: {format_error(detail, model)}"
@@ -95,6 +102,26 @@ def load(
         ]
         raise _config_error(lines) from None
     return LoadedConfig(config, layers.provenance(config.model_dump(mode="json")))
+
+
+def _validate(model: type[Model], layers: ConfigLayers, creates_secret: bool) -> Model:
+    """Validate the layers, with the default secret file if they lack a secret; see `load`."""
+    try:
+        return model.model_validate(layers.merged)
+    except ValidationError as error:
+        # The section's own validator has only one objection to its host.
+        if not any(
+            detail["type"] == "field_error" and error_key(detail) == ("cluster", "host")
+            for detail in error.errors()
+        ):
+            raise
+        cluster = layers.merged["cluster"]
+        assert isinstance(cluster, dict)
+        default = default_secret_file(cluster.get("name", ClusterConfig().name))
+        if default is None or not (creates_secret or os.path.exists(default)):
+            raise
+    layers.put(("cluster", "secret_file"), str(default), Source(DEFAULT, "cluster.secret_file"))
+    return model.model_validate(layers.merged)
 
 
 def _config_error(lines: Sequence[str]) -> ConfigurationError:

@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from nodes.frameworks.settings import ScriptConfig
 from paramserver.config.keyring import Keyring, accepted_secrets
+from paramserver.config.loading import load
 from paramserver.config.secrets import (
     create_secret_file,
     read_secret,
@@ -116,3 +118,22 @@ def test_status_token_comes_from_its_file_or_the_secret(tmp_path: Path) -> None:
         path.write_text(invalid)
         with pytest.raises(ConfigurationError, match=f"^status.token_file: {path}: must have 32"):
             read_status_tokens(StatusConfig(token_file=path), b"a")
+
+
+@pytest.mark.parametrize("model", [PeerConfig, ScriptConfig])
+def test_listening_beyond_loopback_finds_the_default_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: type[PeerConfig | ScriptConfig]
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    path, flags = tmp_path / ".paramserver-lab.secret", {"cluster.host": "0.0.0.0"}
+    sets = ["cluster.name=lab"]
+    with pytest.raises(ConfigurationError, match="there is no secret"):
+        load(model, sets=sets, flags=flags)
+    assert (
+        load(model, sets=sets, flags=flags, creates_secret=True).config.cluster.secret_file == path
+    )
+    create_secret_file(path)
+    assert load(model, sets=sets, flags=flags).config.cluster.secret_file == path
+    assert load(model, sets=sets).config.cluster.secret_file is None
+    insecure = load(model, sets=[*sets, "cluster.insecure=true"], flags=flags)
+    assert insecure.config.cluster.secret_file is None
