@@ -70,6 +70,7 @@ nav:
       - concepts/slow-networks.md
       - concepts/failures.md
       - concepts/replication.md
+      - concepts/cluster-identity.md
       - concepts/scripts.md
       - concepts/sparse-tables.md
       - concepts/checkpoints.md

@@ -10,6 +10,7 @@
     │   ├── AddressInUse
     │   ├── VersionMismatch
     │   ├── AuthenticationFailed
+    │   ├── WrongCluster
     │   ├── StorageFailed
     │   └── OutOfMemory
     ├── TryAgain                       exit 75  transient failure: start again
@@ -124,6 +125,10 @@ class AddressInUse(NotReady):
 
 class VersionMismatch(NotReady):
     """The remote peer uses a different protocol version."""
+
+
+class WrongCluster(NotReady):
+    """An address now leads to a cluster with another ID than the one that the client was using."""
 
 
 class AuthenticationFailed(NotReady):

@@ -19,6 +19,14 @@ groups:
           summary: A table accepts no more updates.
           description: "`paramserver status` names the table and the reason."
 
+      - alert: ParamserverPeerRefused
+        expr: max by (job, peer) (paramserver_health_problems{kind="peer_refused"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Peer {{ $labels.peer }} has another cluster's data, or a diverged table.
+          description: "Both sides keep their data. `paramserver status` says what to do."
+
       - alert: ParamserverRestoreFailed
         expr: max by (job) (paramserver_health_problems{kind="restore_failed"}) > 0
         for: 1m

@@ -72,7 +72,17 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="peer_refused", peer="b"}'
+        values: 0x19 1x20
     alert_rule_test:
+      - { eval_time: 20m, alertname: ParamserverPeerRefused }
+      - eval_time: 21m
+        alertname: ParamserverPeerRefused
+        exp_alerts:
+          - exp_labels: { job: lab, peer: b, severity: critical }
+            exp_annotations:
+              summary: "Peer b has another cluster's data, or a diverged table."
+              description: "Both sides keep their data. `paramserver status` says what to do."
       - { eval_time: 29m, alertname: ParamserverReplayMismatch }
       - eval_time: 30m
         alertname: ParamserverReplayMismatch

@@ -121,6 +121,10 @@ PREDECESSOR_POLL_FRACTION = 0.25
 """Poll interval while waiting for a previous incarnation, as a fraction of the session timeout."""
 REJOIN_GRACE = 3.0
 """Seconds beyond the session timeout that peers have to rejoin after a ZooKeeper outage."""
+HOLDER_RENEWAL_FRACTION = 1 / 6
+"""How often a shard without a coordinator renews its record in the storage, as a fraction of the
+recovery timeout.
+"""
 
 # Failure detection
 

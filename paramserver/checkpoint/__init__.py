@@ -52,7 +52,14 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
     from paramserver.checkpoint.storage.directory import Directory, LocalDirectory, open_directory
-    from paramserver.checkpoint.storage.identity import find_storage, init_storage, open_storage
+    from paramserver.checkpoint.storage.identity import (
+        add_cluster_id,
+        cluster_ids,
+        find_storage,
+        init_storage,
+        open_storage,
+        remove_cluster_ids,
+    )
     from paramserver.checkpoint.storage.urls import SCHEMES, ObjectUrl, parse_location
     from paramserver.checkpoint.tables.catalog import roll_back
     from paramserver.checkpoint.tables.restorer import Restorer

@@ -7,7 +7,8 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.base import PeerId
-from paramserver.cluster.messages import Folder, StoredTable
+from paramserver.cluster import Member
+from paramserver.cluster.messages import Folder, RandomId, StoredTable
 from paramserver.rpc import Count, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft
 
@@ -174,12 +175,44 @@ class ReportCheckpoints(RequestMessage[Acknowledged]):
     tables: list[tuple[str, int, Seconds]]
 
 
+class Holder(NamedTuple):
+    """A shard's record in the storage; see `paramserver.checkpoint.tables.holders`.
+
+    Attributes:
+        name: The shard's name.
+        incarnation: Its incarnation.
+        address: Its ``host:port``.
+        folders: The folders of the durable tables of which it is a replica.
+        renewals: How often it has rewritten the record.
+    """
+
+    name: str
+    incarnation: Annotated[int, Field(ge=0, lt=1 << 63)]
+    address: str
+    folders: list[Folder]
+    renewals: Count
+
+    @property
+    def member(self) -> Member:
+        """The shard, as a cluster map names it."""
+        return Member(name=self.name, incarnation=self.incarnation, address=self.address)
+
+
 @message(234)
 class ListStoredTablesReply:
-    """Reply to `ListStoredTables`; ``errors`` describes the tables that cannot be read."""
+    """Reply to `ListStoredTables`.
+
+    Attributes:
+        tables: The tables that can be restored.
+        errors: A description of each table that cannot be read.
+        cluster_ids: The clusters that have used the storage under this ``cluster.name``.
+        holders: The shards that held tables when they last wrote to the storage.
+    """
 
     tables: list[StoredTable]
     errors: list[str]
+    cluster_ids: list[RandomId]
+    holders: list[Holder]
 
 
 @message(233)

@@ -13,6 +13,7 @@ from paramserver.checkpoint.slices.relay import FileRelay
 from paramserver.checkpoint.slices.writer import SliceWriter
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.checkpointer import TableCheckpointer
+from paramserver.checkpoint.tables.holders import HolderRecord
 from paramserver.client import Router, request_checkpoint
 from paramserver.cluster import LocalMap, MapView
 from paramserver.cluster.messages import Problem
@@ -39,6 +40,7 @@ class CheckpointService:
         view: The cluster map.
         leader: Returns the leader's address, or None if it is unknown.
         config: The checkpoint interval and the timeouts.
+        is_cut_off: Returns True while this peer has no session with its cluster's coordinator.
     """
 
     def __init__(
@@ -51,6 +53,8 @@ class CheckpointService:
         view: MapView,
         leader: Callable[[], str | None],
         config: ClusterConfig,
+        *,
+        is_cut_off: Callable[[], bool],
     ) -> None:
         self._me = me
         self._outage: list[Problem] = []
@@ -60,6 +64,7 @@ class CheckpointService:
         self._timeout = timeout = config.timeout
         self._calls = calls = StorageCalls(storage, config.recovery_timeout)
         self._has_storage = storage is not None
+        self._record = HolderRecord(me, view, calls, is_cut_off, config.recovery_timeout)
         self._relay = FileRelay(timeout)
         self._writer = SliceWriter(store, applier, view, calls, self._relay, timeout=timeout)
         self._loader = SliceLoader(store, applier, view, calls, self._relay, timeout=timeout)
@@ -101,6 +106,7 @@ class CheckpointService:
                 group.create_task(self._loader.run())
                 if self._has_storage:
                     group.create_task(self._checkpointer.run())
+                    group.create_task(self._record.run())
                     group.create_task(self._probe())
         finally:
             self._calls.close()
@@ -129,6 +135,10 @@ class CheckpointService:
     async def save(self, tables: Iterable[str]) -> None:
         """Pause durable tables and take their last checkpoints, after `begin_shutdown`."""
         await asyncio.gather(*map(self._save, tables))
+
+    async def release(self) -> None:
+        """Let a restarted cluster restore this shard's tables without waiting for it, after `save`."""
+        await self._record.release()
 
     async def _save(self, name: str) -> None:
         entry = self._view.map.tables.get(name)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 
 from paramserver.base import PeerId, echo, local_address, root_cause, run_loop
-from paramserver.checkpoint import open_storage
+from paramserver.checkpoint import Directory, open_directory, open_storage
 from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.cluster import coordinator_hosts
@@ -34,6 +34,8 @@ from paramserver.peer import (
 )
 from paramserver.rpc import is_local
 from paramserver.training import DriverHost, Role
+from paramserver_kernels.device.cache import user_directory
+from paramserver_kernels.errors import NoWritableDirectory
 from paramserver_kernels.factory import open_optimizer_device
 
 log = logging.getLogger(__name__)
@@ -89,6 +91,7 @@ def run_in_foreground(
         ),
         # A launcher's cluster ends with its run, and must not take over a standing cluster's state.
         storage=open_storage(config.cluster) if shard and info is None else None,
+        state=_state_directory() if embedded else None,
     )
     # A token that `paramserver status --token` can print stays out of the log.
     tokens = None if secret or config.status.token_file else peer.status_tokens
@@ -97,6 +100,15 @@ def run_in_foreground(
             _serve(peer, secret, monitor, on_ready, tokens, lifeline=lifeline, embedded=embedded)
         )
     signals.reraise()
+
+
+def _state_directory() -> Directory | None:
+    """Return the folder for the IDs of the clusters that this user hosts, or None if there is none."""
+    try:
+        return open_directory(user_directory("state", "clusters"))
+    except NoWritableDirectory as error:
+        log.warning("the cluster's ID will not survive a restart of this peer: %s", error)
+        return None
 
 
 def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:

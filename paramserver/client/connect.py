@@ -248,7 +248,9 @@ class Client:
     ) -> TableClient:
         deadline = self._deadline()
         creation = 1 + secrets.randbelow((1 << 32) - 1)
-        message = CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation)
+        known = await self.cluster_map()
+        cluster_id = known.cluster_id if known.founded else None
+        message = CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation, cluster_id)
         if exist_ok:  # never roll back: another client may be using the table already
             with contextlib.suppress(UnknownTable):  # an exclusive creator has rolled it back
                 return await self._create(message, value, deadline)
@@ -349,9 +351,10 @@ class Client:
             lambda remaining: self._maps.request(message, remaining),
             (RequestFailed, NotReady),
         )
-        if not await self._maps.wait_for_newer(changed.revision - 1, deadline - loop.time()):
+        version = changed.version
+        if not await self._maps.wait_until(lambda m: m.has_seen(version), deadline - loop.time()):
             raise DeadlineExceeded(
-                f"the tables were changed in cluster map {changed.revision}, but no peer has sent "
+                f"the tables were changed in cluster map {version.revision}, but no peer has sent "
                 f"that map yet: {self._maps!r}"
             )
 

@@ -6,6 +6,7 @@ assigns no examples (see `paramserver.scheduler`).
 
     map                 the cluster map; start reading here
     map_view            a process's cached map, and how a client refreshes it
+    history             the cluster's ID, which maps descend from which, and how diverged maps merge
     stored_map          compares the coordinator's map with the cached one
     coordination/       membership, leader election and records in ZooKeeper or the embedded store
     leader/             decides how the map changes: placement, failover, rebalancing, admission
@@ -40,7 +41,8 @@ if TYPE_CHECKING:
     from paramserver.cluster.coordination.store.reconnect import use_private_jitter
     from paramserver.cluster.coordination.store.service import StoreService
     from paramserver.cluster.coordination.store.session import CoordinationStore
-    from paramserver.cluster.failure_detector import FailureDetector, has_exited
+    from paramserver.cluster.failure_detector import FailureDetector, has_exited, is_gone
+    from paramserver.cluster.history import initial_map
     from paramserver.cluster.joining import (
         WILDCARDS,
         advertised_host,
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
         storage_shards,
         tables_to_restore,
         with_checkpoints,
+        with_stored_id,
     )
     from paramserver.cluster.leader.placement import BACKUP_FANOUT, MAX_STRIPES
     from paramserver.cluster.leader.recovery_timer import MAX_POLL_GAP
@@ -70,7 +73,6 @@ if TYPE_CHECKING:
         RunEntry,
         TableEntry,
         TableStorage,
-        initial_map,
         parse_map,
         position_in,
         positions_of,

@@ -25,6 +25,7 @@ from paramserver.base import (
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
     PROBE_INTERVAL,
+    PROBE_TIMEOUT,
     REFUSED_BACKOFF_FRACTION,
     SUSPECT_AFTER_REFUSED,
     SUSPECT_LEADER_AFTER_REFUSED,
@@ -33,6 +34,7 @@ from paramserver.base import (
     PeerId,
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Probe, ProbeReply
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError
@@ -61,6 +63,15 @@ async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
                 return True
         await asyncio.sleep(MIN_RETRY_DELAY)
     return False
+
+
+async def is_gone(pool: ConnectionPool, member: Member) -> bool:
+    """Return True if a peer's address refuses connections, or belongs to another incarnation."""
+    try:
+        remote = (await pool.connection(member.address, PROBE_TIMEOUT)).remote
+    except ParamserverError as error:
+        return isinstance(error.__cause__, ConnectionRefusedError)
+    return (remote.name, remote.incarnation) != member.id
 
 
 @dataclass(eq=False, repr=False)

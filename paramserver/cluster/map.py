@@ -27,6 +27,7 @@ from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
 from paramserver.cluster.leader.placement import interleave, place
+from paramserver.cluster.messages import MapVersion, RandomId
 from paramserver.config import (
     FOLDER_PATTERN,
     MAX_SAFE_INTEGER,
@@ -182,6 +183,7 @@ class TableEntry(FrozenModel):
         creation: Idempotency token of the `CreateTable` request that created the table.
         replicas: The target number of replicas per chain.
         storage: Set if the table is durable.
+        timeline: The timeline of the map in which the table's chains, or its run's, last changed.
     """
 
     spec: TableSpec
@@ -190,6 +192,7 @@ class TableEntry(FrozenModel):
     creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     replicas: Annotated[int, Field(gt=0)] = 1
     storage: TableStorage | None = None
+    timeline: RandomId = ""
 
     @model_serializer(mode="wrap")
     def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, object]:
@@ -293,7 +296,15 @@ class ClusterMap(FrozenModel):
     """An immutable assignment of slices and schedulers to peers.
 
     Attributes:
-        revision: The map's version, which increases with every change.
+        cluster_id: The cluster's ID. Until the cluster is ``founded``, it is the ID that the
+            coordinator's disk or ``cluster.storage`` remembers, or None.
+        founded: True once the cluster has had a table. From then on, its ID never changes.
+        recovering: True from when the map was recovered from a peer until the replicas that it names
+            have confirmed it; see `paramserver.cluster.leader.roll_call`.
+        timeline: The ID of the series of writes by one leader that this map belongs to.
+        revision: A number that increases with every change.
+        history: The last revision of each earlier timeline that this map descends from; see
+            `paramserver.cluster.history`.
         members: The peers that chains refer to by index.
         tables: The tables by name.
         runs: The active runs by name, the oldest first.
@@ -303,7 +314,12 @@ class ClusterMap(FrozenModel):
             map, and otherwise None.
     """
 
+    cluster_id: RandomId | None = None
+    founded: bool = False
+    recovering: bool = False
+    timeline: RandomId = ""
     revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
+    history: dict[RandomId, NonNegativeInt64] = Field(default_factory=dict)
     members: tuple[Member, ...] = ()
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     runs: dict[str, RunEntry] = Field(default_factory=dict)
@@ -349,6 +365,18 @@ class ClusterMap(FrozenModel):
     def dump(self) -> dict[str, object]:
         """Return the map as a JSON-serializable dict."""
         return self.model_dump(mode="json")
+
+    @property
+    def version(self) -> MapVersion:
+        """The timeline and the revision, which identify this map among those of all clusters."""
+        return MapVersion(self.timeline, self.revision)
+
+    def has_seen(self, version: MapVersion) -> bool:
+        """Return True if this map is the map ``version``, or descends from it."""
+        timeline, revision = version
+        return revision <= (
+            self.revision if timeline == self.timeline else self.history.get(timeline, 0)
+        )
 
     @property
     def default_run(self) -> RunEntry | None:
@@ -570,6 +598,7 @@ class ClusterMap(FrozenModel):
                 creation=entry.creation,
                 replicas=entry.replicas,
                 storage=entry.storage,
+                timeline=entry.timeline,
             )
             for name, entry in self.tables.items()
         }
@@ -638,15 +667,6 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
     remaining = {member for chain in after.chains for member in chain.all_members}
     previous = {m for name in kept for c in before.chains_of(name) for m in c.all_members}
     return previous - remaining
-
-
-def initial_map(now: float) -> ClusterMap:
-    """Return the empty map of a cluster that starts at Unix time ``now``.
-
-    The revision is the time in milliseconds, so that clients of an earlier cluster at the same
-    address accept the map as newer.
-    """
-    return ClusterMap(revision=int(now * 1000))
 
 
 def parse_map(document: object) -> ClusterMap:

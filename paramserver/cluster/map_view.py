@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
@@ -13,14 +14,16 @@ from paramserver.base import (
     MAX_RETRY_DELAY,
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
+    PROBE_TIMEOUT,
     Notifier,
     PeerId,
     cancel_and_wait,
     hedged_request,
 )
-from paramserver.cluster.map import ClusterMap, parse_map, removed_members
+from paramserver.cluster.history import is_foreign
+from paramserver.cluster.map import ClusterMap, Member, parse_map, removed_members
 from paramserver.cluster.messages import GetMap
-from paramserver.errors import ClientClosed, NotReady, ParamserverError
+from paramserver.errors import ClientClosed, NotReady, ParamserverError, RequestFailed, WrongCluster
 from paramserver.rpc import ConnectionPool, RequestMessage
 
 log = logging.getLogger(__name__)
@@ -36,11 +39,8 @@ class MapView:
 
     Attributes:
         map: The cached map.
-        lost: True if the coordinator has lost the map or rolled back to an older one.
+        lost: True if the coordinator's map lacks changes of the cached map, until the leader adds them.
         invalid: True if the coordinator's map cannot be read.
-        conflict: True if the coordinator has a different map with the same revision. This happens if
-            the coordinator was rolled back, and a leader then wrote a map without knowing of the cached
-            map.
         changes: Notified when ``map`` is replaced.
     """
 
@@ -48,7 +48,6 @@ class MapView:
         self.map = ClusterMap()
         self.lost = False
         self.invalid = False
-        self.conflict = False
         self.changes = Notifier()
 
     def __repr__(self) -> str:
@@ -66,10 +65,9 @@ class MapView:
         raise NotReady(f"{peer} is not in the cluster map")
 
     def update(self, cluster_map: ClusterMap) -> bool:
-        """Replace the cached map if ``cluster_map`` is newer, and return whether it was."""
-        if cluster_map.revision <= self.map.revision:
+        """Replace the cached map unless it has seen ``cluster_map``, and return whether it was."""
+        if self.map.has_seen(cluster_map.version):
             return False
-        self.conflict = False
         self.map = cluster_map
         self.changes.notify()
         return True
@@ -192,10 +190,48 @@ class RemoteMap:
         )
 
     async def refresh(self, timeout: float) -> None:
-        """Ask a peer for its cluster map, and replace the cached map if the peer's is newer."""
-        reply = await self.request(GetMap(after=self._view.map.revision, wait=0.0), timeout)
+        """Ask a peer for its cluster map, and replace the cached map if the peer's is newer.
+
+        Raises:
+            WrongCluster: The peer belongs to another cluster, and this client's is gone.
+        """
+        reply = await self.request(GetMap(after=self._view.map.version, wait=0.0), timeout)
         if reply.document is not None:
-            self._view.update(parse_map(reply.document))
+            await self._accept(parse_map(reply.document))
+
+    async def _accept(self, offered: ClusterMap) -> bool:
+        """Replace the cached map with a peer's map if that is right, and return whether it was.
+
+        A map that does not descend from the cached one comes from a coordinator that has lost its
+        state, or from another cluster. The client then stays with the shards that hold its tables, for
+        as long as any of them answers.
+        """
+        known = self._view.map
+        is_related = known.has_seen(offered.version) or offered.has_seen(known.version)
+        if not is_related and known.founded:
+            offered = await self._ask_replicas(known) or offered
+            if is_foreign(known, offered):
+                raise WrongCluster(
+                    f"{', '.join(self._addresses)} now leads to cluster {offered.cluster_id}, but "
+                    f"this client was using cluster {known.cluster_id}: to use the other one, "
+                    "connect again"
+                )
+        return self._view.map is known and self._view.update(offered)
+
+    async def _ask_replicas(self, known: ClusterMap) -> ClusterMap | None:
+        """Return the map of a peer that is a replica in ``known``, or None if none of them answers."""
+
+        async def ask(member: Member) -> ClusterMap:
+            channel = await self._pool.connection(member.address, PROBE_TIMEOUT)
+            if (channel.remote.name, channel.remote.incarnation) != member.id:
+                raise NotReady(f"{member.name} has restarted")
+            reply = await channel.request(GetMap(known.version, 0.0), timeout=PROBE_TIMEOUT)
+            return parse_map(reply.document) if reply.document is not None else known
+
+        replicas = dict.fromkeys(member for chain in known.chains for member in chain.members)
+        with contextlib.suppress(RequestFailed, NotReady):
+            return await hedged_request(map(ask, replicas), 0.0) if replicas else None
+        return None
 
     async def wait_for_newer(self, revision: int, timeout: float) -> bool:
         """Wait up to ``timeout`` seconds for a map newer than ``revision``; return False on timeout.
@@ -203,9 +239,16 @@ class RemoteMap:
         All callers share one long poll, which outlives ``timeout`` so that later callers can reuse
         it.
         """
+        known = self._view.map.version
+        return await self.wait_until(
+            lambda new: new.revision > revision or not new.has_seen(known), timeout
+        )
+
+    async def wait_until(self, condition: Callable[[ClusterMap], bool], timeout: float) -> bool:
+        """Like `wait_for_newer`, but wait for a map that meets ``condition``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while self._view.map.revision <= revision and (remaining := deadline - loop.time()) > 0:
+        while not condition(self._view.map) and (remaining := deadline - loop.time()) > 0:
             self.start_refresh()
             task = self._poll_task
             assert task is not None
@@ -213,7 +256,7 @@ class RemoteMap:
             self._raise_if_closed()
             if task.done():
                 task.result()
-        return self._view.map.revision > revision
+        return condition(self._view.map)
 
     def start_refresh(self) -> None:
         """Start fetching a newer map in the background, unless a fetch is in progress."""
@@ -235,15 +278,15 @@ class RemoteMap:
         Raises:
             NotReady: The peer has no newer map.
         """
-        request = GetMap(after=self._view.map.revision, wait=MAX_RETRY_DELAY)
+        request = GetMap(after=self._view.map.version, wait=MAX_RETRY_DELAY)
         timeout = MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT
         reply = await self._pool.request(address, request, timeout=timeout)
-        if reply.document is None:
-            raise NotReady(f"{address} has no cluster map newer than {request.after}")
-        cluster_map, known = parse_map(reply.document), self._view.map
-        if self._view.update(cluster_map):
-            gone = [member.address for member in removed_members(known, cluster_map)]
+        known = self._view.map
+        if reply.document is not None and await self._accept(parse_map(reply.document)):
+            gone = [member.address for member in removed_members(known, self._view.map)]
             await asyncio.gather(*map(self._pool.drop, gone))
+        elif self._view.map.version == request.after:
+            raise NotReady(f"{address} has no cluster map newer than {request.after.revision}")
 
     async def _try_peers(self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         members = (member.address for member in self.view.map.members)

@@ -12,6 +12,15 @@ from paramserver.rpc import Count, RequestMessage, Seconds, TransferAverages, me
 
 Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
 """One component of a path in the storage."""
+RandomId = Annotated[str, Field(pattern=r"^[0-9a-f]{0,32}$")]
+"""The ID of a cluster or of a timeline."""
+
+
+class MapVersion(NamedTuple):
+    """Identifies a cluster map. Revisions are ordered only among maps that descend from each other."""
+
+    timeline: RandomId = ""
+    revision: int = 0
 
 
 @message(129)
@@ -23,9 +32,12 @@ class GetMapReply:
 
 @message(128)
 class GetMap(RequestMessage[GetMapReply]):
-    """Long-poll for a cluster map with a revision above ``after``, for up to ``wait`` seconds."""
+    """Long-poll for a cluster map that may be newer than ``after``, for up to ``wait`` seconds.
 
-    after: int
+    Any map of another timeline may be, so the caller must compare the histories.
+    """
+
+    after: MapVersion
     wait: float
 
 
@@ -43,9 +55,9 @@ class OfferMap(RequestMessage[OfferMapReply]):
 
 @message(131)
 class TablesChanged:
-    """Reply to `CreateTable` and `DropTable`: the revision of a map that includes the change."""
+    """Reply to `CreateTable` and `DropTable`: the version of a map that includes the change."""
 
-    revision: int
+    version: MapVersion
 
 
 @message(130)
@@ -57,17 +69,20 @@ class CreateTable(RequestMessage[TablesChanged]):
         spec: A serialized `TableSpec`.
         exist_ok: Accept an existing table with the same spec.
         creation: A random idempotency token, by which the leader recognizes retries.
+        cluster_id: The ID of the cluster that the client has been using, if it knows one.
     """
 
     name: str
     spec: dict[str, object]
     exist_ok: bool = True
     creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
+    cluster_id: RandomId | None = None
 
 
 Size = Annotated[int, Field(ge=0, lt=1 << 63)]
 
 ProblemKind = Literal[
+    "peer_refused",
     "coordinator_disconnected",
     "invalid_document",
     "no_leader",
@@ -84,7 +99,7 @@ ProblemKind = Literal[
 ]
 
 PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
-"""The kinds in the order in which problems are listed. While a problem of one of the first three kinds
+"""The kinds in the order in which problems are listed. While a problem of one of the first four kinds
 lasts, the reports of other problems may be out of date.
 """
 
@@ -194,15 +209,13 @@ class ProbeReply:
     Attributes:
         name: The peer's name.
         incarnation: The peer's incarnation.
-        map_revision: The revision of its cached map.
-        map_conflict: True if the coordinator has a different map with the same revision.
+        map_version: The version of its cached map.
         health: What it knows about the cluster's health.
     """
 
     name: str
     incarnation: int
-    map_revision: int
-    map_conflict: bool
+    map_version: MapVersion
     health: PeerHealth
 
 
@@ -278,7 +291,7 @@ class StoredTable(NamedTuple):
 
 @message(236)
 class AwaitRestore(RequestMessage[TablesChanged]):
-    """Ask any peer for the revision of a map that has all tables from the cluster's storage.
+    """Ask any peer for the version of a map that has all tables from the cluster's storage.
 
     The reply is `NotReady` until the leader has restored those tables.
     """

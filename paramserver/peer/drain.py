@@ -128,6 +128,8 @@ class Drain:
             self.durable.begin_shutdown()
         await self._hand_off_slices()
         await self.save_tables()
+        if self.durable is not None:
+            await self.durable.release()
         cluster_map = self.view.map
         unreplicated = {chain.owner for chain in cluster_map.chains if self._is_last_replica(chain)}
         for name in sorted(name for kind, name in unreplicated if kind == "table"):

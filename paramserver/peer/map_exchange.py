@@ -34,7 +34,7 @@ class MapExchange:
         view: The cluster map.
         pool: Connections to other peers.
         coordinator: The cluster's membership, as last known.
-        adopt: Applies a map, unless this peer has a newer one.
+        adopt: Applies a map if it descends from this peer's.
         timeout: Seconds after which a silent shard is left out of all further exchanges.
     """
 
@@ -97,10 +97,12 @@ class MapExchange:
         mine = self.view.map
         if (probe.name, probe.incarnation) != shard:
             return  # the process that now has this address may belong to a new cluster
-        if probe.map_revision < mine.revision:
+        if probe.map_version == mine.version:
+            return
+        if mine.has_seen(probe.map_version):
             await self.pool.request(address, OfferMap(mine.dump()), timeout=self.timeout)
-        elif probe.map_revision > mine.revision:
-            request = GetMap(after=mine.revision, wait=0.0)
+        else:
+            request = GetMap(after=mine.version, wait=0.0)
             reply = await self.pool.request(address, request, timeout=self.timeout)
             if reply.document is not None:
                 await self._accept(parse_map(reply.document))
@@ -118,7 +120,7 @@ class MapExchange:
         """
         if self.coordinator.state == "connected":
             await self.view.changes.until(
-                lambda: self.view.map.revision >= cluster_map.revision,
+                lambda: self.view.map.has_seen(cluster_map.version),
                 min(POLL_INTERVAL, LONG_POLL_FRACTION * self.timeout),
             )
         self.adopt(cluster_map)

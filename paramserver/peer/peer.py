@@ -62,6 +62,7 @@ from paramserver.monitor import (
 )
 from paramserver.monitor.doctor.messages import BytesRequest, GetFingerprints
 from paramserver.peer.drain import Drain
+from paramserver.peer.identity_file import IdentityFile
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.requests import RequestRouter
@@ -107,6 +108,7 @@ class Peer:
         open_page: Creates the status server; HTTP by default.
         storage: The cluster's durable storage, from
             `paramserver.checkpoint.storage.identity.open_storage`.
+        state: A folder of this machine in which an embedded coordinator remembers its cluster's ID.
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.
@@ -128,7 +130,10 @@ class Peer:
         clock: Clock = time.monotonic,
         open_page: StatusServerFactory = StatusServer,
         storage: Directory | None = None,
+        state: Directory | None = None,
     ) -> None:
+        self._state = state
+        self._identity_file: IdentityFile | None = None
         self.storage = storage
         self.config = config
         self.me = me
@@ -206,6 +211,7 @@ class Peer:
                 self.view,
                 self._leader_address,
                 config.cluster,
+                is_cut_off=lambda: self.coordinator.state != "connected",
             )
             self.requests.add(self._checkpoints.handlers)
             self.requests.add(BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout).handlers)
@@ -279,11 +285,6 @@ class Peer:
         assert self._drain is not None
         await self._drain.run()
 
-    async def save_tables(self) -> None:
-        """Take the last checkpoint of each durable table of which this peer is still a replica."""
-        assert self._drain is not None
-        await self._drain.save_tables()
-
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
         """Open this peer's device, start listening, and then join the cluster.
 
@@ -350,8 +351,12 @@ class Peer:
         self._coordinator = Coordinator(store, cluster=cluster.name, generation=cluster.generation)
         self._status.coordinator = self._coordinator
         stack.push_async_callback(self._coordinator.close)
-        if embedded is not None and not self._rejoin_grace:
-            await self._coordinator.records.create_map(initial_map(time.time()).dump())
+        if embedded is not None:
+            cluster_id = None
+            if self._state is not None and cluster.port:
+                self._identity_file = IdentityFile(self._state, cluster.name, self.address)
+                cluster_id = await self._identity_file.read()
+            await self._coordinator.records.create_map(initial_map(cluster_id).dump())
 
     @property
     def _rejoin_grace(self) -> float:
@@ -368,13 +373,16 @@ class Peer:
     def _services(self, group: asyncio.TaskGroup) -> Iterator[Coroutine[Any, Any, None]]:
         """Build the components that need the coordinator, and yield the peer's background loops."""
         coordinator, adopt = self.coordinator, partial(self._adopt_map, group)
-        stored = StoredMap(coordinator.records, self.view)
+        stored = StoredMap(coordinator.records, self.view, self.me)
+        coordinator.refuse_sessions(stored.refusal)
         self.requests.coordinator = coordinator
         yield coordinator.run(candidate=self._candidate)
         yield self._follow_map(stored, group)
         yield self.health.run(coordinator)
+        if self._identity_file is not None:
+            yield self._identity_file.run(self.view)
         if self._candidate:
-            yield from self._candidate_services(stored, adopt)
+            yield from self._candidate_services(stored)
         maps = MapExchange(self.me, self.view, self.pool, coordinator, adopt, self._timeout)
         self._drain = Drain(
             self.me,
@@ -400,9 +408,7 @@ class Peer:
         if self._role is not None:
             yield self._role.run(self)
 
-    def _candidate_services(
-        self, stored: StoredMap, adopt: Callable[[ClusterMap], None]
-    ) -> Iterator[Coroutine[Any, Any, None]]:
+    def _candidate_services(self, stored: StoredMap) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the additional background loops of a peer that may become the leader."""
         coordinator, cluster, hosts = self.coordinator, self.config.cluster, self._hosts_coordinator
         detector = FailureDetector(
@@ -420,7 +426,6 @@ class Peer:
             self.view,
             stored,
             detector,
-            adopt,
             is_finished=self.runs.is_finished,
             replicas=cluster.replicas,
             recovery_timeout=cluster.recovery_timeout,
@@ -435,8 +440,6 @@ class Peer:
         self.requests.leader, self.requests.restorer = leader, restorer
         self.requests.add(restorer.handlers)
         yield from (leader.run(), restorer.run())
-        if hosts:
-            yield leader.recover_map()
         yield detector.run()
         yield self.health.publish(coordinator, leader, detector)
         yield self._status.log_summaries()
@@ -466,10 +469,13 @@ class Peer:
         async for document in self.coordinator.records.watch_map():
             if (cluster_map := stored.read_if_newer(document)) is not None:
                 self._apply_map(group, cluster_map)
+            elif stored.refusal(document) is not None:
+                await self.coordinator.end_session()
 
     def _adopt_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
-        """Apply a map that came from another peer, unless this peer has a newer one."""
-        if cluster_map.revision > self.view.map.revision:
+        """Apply a map that came from another peer, if it descends from this peer's map."""
+        held = self.view.map
+        if cluster_map.version != held.version and cluster_map.has_seen(held.version):
             self._apply_map(group, cluster_map)
 
     def _apply_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:

@@ -91,16 +91,18 @@ class RequestRouter:
 
     @handles(Probe)
     def _probe(self, request: Request[Probe]) -> Response:
-        view = self.view
-        return Response(ProbeReply(*self.me, view.map.revision, view.conflict, self.health()))
+        return Response(ProbeReply(*self.me, self.view.map.version, self.health()))
 
     @handles(GetMap)
     async def _get_map(self, request: Request[GetMap]) -> Response:
         message = request.message
-        newer = await self.view.changes.until(
-            lambda: self.view.map.revision > message.after,
-            min(message.wait, LONG_POLL_FRACTION * self.timeout),
-        )
+
+        def may_be_newer() -> bool:
+            timeline, revision = self.view.map.version
+            return revision > (message.after.revision if timeline == message.after.timeline else 0)
+
+        wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
+        newer = await self.view.changes.until(may_be_newer, wait)
         return Response(GetMapReply(document=self.view.map.dump() if newer else None))
 
     @handles(AwaitRestore)
@@ -108,7 +110,10 @@ class RequestRouter:
         members = self.coordinator.members.current.values() if self.coordinator else ()
         if not self.view.map.restored and (self.has_storage or any(m.storage for m in members)):
             raise NotReady(RESTORE_PENDING)
-        return Response(TablesChanged(self.view.map.revision))
+        has_restarted = self.view.map.cluster_id is not None and not self.view.map.founded
+        if has_restarted and self.leader is not None and self.leader.awaits_rejoin:
+            raise NotReady("the coordinator has just restarted, and waits for its shards: retry")
+        return Response(TablesChanged(self.view.map.version))
 
     @handles(ReportCaughtUp)
     async def _report_caught_up(self, request: Request[ReportCaughtUp]) -> Response:
@@ -141,15 +146,21 @@ class RequestRouter:
             if isinstance(message, DropTable):
                 assert self.restorer is not None
                 await self.restorer.drop_checkpoints(name, message.attempt)
-                revision = await self.leader.drop_table(name, message.attempt)
+                version = await self.leader.drop_table(name, message.attempt)
             else:
                 assert spec is not None
-                revision = await self.leader.create_table(
-                    name, spec, creation=message.creation, exist_ok=message.exist_ok
+                version = await self.leader.create_table(
+                    name,
+                    spec,
+                    creation=message.creation,
+                    exist_ok=message.exist_ok,
+                    cluster_id=message.cluster_id,
                 )
-            return Response(TablesChanged(revision=revision))
+            return Response(TablesChanged(version))
         if self.coordinator is None:
             raise NotReady(f"peer {self.me.name} has not joined its coordinator yet")
+        if (refusal := self.coordinator.refusal) is not None:
+            raise NotReady(f"peer {self.me.name} cannot create or drop tables, because {refusal}")
         leader = self.coordinator.leader()
         forwarded = request.connection.remote.role == "peer"
         if leader is None or leader.name == self.me.name or forwarded:

@@ -1,7 +1,7 @@
-"""Shuts a peer down when its embedded coordinator is gone and no run needs the peer.
+"""Shuts a peer down when its embedded coordinator is gone and nothing needs the peer.
 
-Such a peer could only get work from a new cluster, which requires a restart. With ZooKeeper, peers
-keep waiting instead, because an ensemble recovers with its state intact.
+A shard with replicas of a client's table stays, however long the coordinator is away. With
+ZooKeeper, all peers keep waiting, because an ensemble recovers with its state intact.
 """
 
 from __future__ import annotations
@@ -43,12 +43,24 @@ async def watch_driver(peer: Peer) -> None:
             continue  # a partition may heal
 
 
+def _holds_a_table(peer: Peer) -> bool:
+    """Return True if the peer is a replica of a table that belongs to no run."""
+    cluster_map = peer.view.map
+    return any(
+        member.id == peer.me
+        for name in cluster_map.tables
+        if cluster_map.run_of(name) is None
+        for chain in cluster_map.chains_of(name)
+        for member in chain.members
+    )
+
+
 async def watch_coordinator(peer: Peer) -> None:
     """Monitor the connection to a coordinator that another peer hosts, until cancelled.
 
     Raises:
-        TryAgain: The coordinator was unreachable for ``cluster.recovery_timeout`` and no run is
-            active.
+        TryAgain: The coordinator was unreachable for ``cluster.recovery_timeout``, no run is
+            active, and this peer holds no table.
     """
     loop, timeout = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
     awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
@@ -56,14 +68,18 @@ async def watch_coordinator(peer: Peer) -> None:
     while True:
         await asyncio.sleep(min(POLL_INTERVAL, timeout))
         now = awake.read(loop.time())
-        if peer.coordinator.state == "connected":
+        if peer.coordinator.state == "connected" or _holds_a_table(peer):
             since, finished = now, False
         elif now - since > timeout:
             states = await asyncio.gather(*map(peer.runs.fetch_summary, peer.view.map.runs))
             was_finished = finished
             finished = all(state is None or state["phase"] == "finished" for state in states)
             if finished and (was_finished or not peer.view.map.runs):
-                await peer.save_tables()
+                if (refusal := peer.coordinator.refusal) is not None:
+                    raise TryAgain(
+                        f"this peer is refused at {peer.join}, because {refusal}: restart it to join "
+                        "that cluster"
+                    )
                 raise TryAgain(
                     f"the coordinator at {peer.join} was unreachable for {timeout:g} s and no run "
                     "is active: restart the peer that hosts it, then this peer"

@@ -38,7 +38,7 @@ class FakePeer:
     def handle(self, request: Request) -> Response:
         message = request.message
         if isinstance(message, GetMap):
-            newer = self.map.revision > message.after
+            newer = self.map.revision > message.after.revision
             return Response(GetMapReply(self.map.dump() if newer else None))
         self.requests.append(message)
         return Response(self.reply(message))

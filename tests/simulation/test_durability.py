@@ -168,7 +168,7 @@ def test_damaged_checkpoint_is_named_and_never_replaced_by_initial_weights(
     async def script(world: DurableCluster) -> None:
         await save_pushes(await create(world), 3)
         files = world.storage.files
-        assert len(files) == 2 * (4 + 2), "two checkpoints are kept"
+        assert len(world.storage.list("tables")) == 2 * (4 + 2), "two checkpoints are kept"
         damaged = max(key for key in files if key.endswith(suffix))
         manifest = max(key for key in files if key.endswith(".json"))
         files[damaged] = files[damaged][:-9] + b"01234567" + files[damaged][-1:]
@@ -420,7 +420,9 @@ def test_another_shards_last_checkpoint_does_not_count_once_pushes_can_resume(ch
         primary, slow, first = (world.cluster.member(one.name) for one in chain.members)
 
         async def save(member: Member) -> None:
-            saving = (await member.running()).save_tables()
+            drain = (await member.running())._drain
+            assert drain is not None
+            saving = drain.save_tables()
             await world.loop.create_task(saving, context=member.process.context.copy())
 
         durable = (await slow.running())._checkpoints

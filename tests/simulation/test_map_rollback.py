@@ -67,7 +67,7 @@ class Rollback:
 
     async def create_and_roll_back(self, table: str, *, seen_by: set[str]) -> None:
         """Create a table, and roll the map back before the other peers' watches have read it."""
-        with self._monkeypatch.context() as patch:
+        with self._monkeypatch.context() as patch, slow_leader():
             for name in self.peers.keys() - seen_by:
                 patch.setattr(self.peers[name], "_apply_map", lambda *_: None)
             await self.create(table, "peer-0")
@@ -180,6 +180,9 @@ def test_peers_agree_after_the_only_witness_returns(
     """With a write in the meantime, two different maps have the same revision."""
 
     async def scenario(rollback: Rollback) -> None:
+        await rollback.create("old", "peer-0")
+        await asyncio.sleep(0.1)
+        rollback.cluster.first_map = rollback.cluster.tree.get(f"{rollback.cluster.base}/map")[0]
         await rollback.create_and_roll_back("first", seen_by={"host"})
         rollback.depose()
         # The host keeps serving the coordinator, but answers no probe.
@@ -189,7 +192,7 @@ def test_peers_agree_after_the_only_witness_returns(
         if meanwhile is not None:
             await rollback.create(meanwhile, "peer-1")
         handlers[Probe] = answer
-        assert await rollback.agreed_tables() == {meanwhile or "first"}
+        assert await rollback.agreed_tables() == {"old", "first", meanwhile or "first"}
 
     simulate(scenario)
 
@@ -201,6 +204,7 @@ def test_run_that_ends_while_the_map_is_lost_delays_no_other(
     async def scenario(rollback: Rollback) -> None:
         first = rollback.train("first", tmp_path, epochs=2)
         await until(lambda: all("first" in peer.view.map.runs for peer in rollback.peers.values()))
+        await asyncio.sleep(0.1)  # for the scheduler to read the run's configuration
         with slow_leader():
             await rollback.damage(fault)
             await first

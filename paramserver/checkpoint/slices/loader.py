@@ -20,7 +20,9 @@ from paramserver.checkpoint.messages import (
 )
 from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, restore_slice
 from paramserver.checkpoint.slices.relay import FileRelay, RelayedFiles
+from paramserver.checkpoint.storage.identity import cluster_ids
 from paramserver.checkpoint.tables.catalog import list_tables, table_log, with_advice
+from paramserver.checkpoint.tables.holders import list_holders
 from paramserver.cluster import MapView, TableStorage
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import Request, Response, collect_handlers, handles
@@ -195,8 +197,11 @@ class SliceLoader:
     @handles(ListStoredTables)
     async def _list(self, request: Request[ListStoredTables]) -> Response:
         in_use = {e.storage.folder for e in self.view.map.tables.values() if e.storage is not None}
-        tables, errors = await self.calls.run(list_tables, self.calls.storage, in_use)
-        return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS]))
+        run, storage = self.calls.run, self.calls.storage
+        # The holders come first, because a shard saves its tables before it deletes its record.
+        holders, ids = await run(list_holders, storage), await run(cluster_ids, storage)
+        tables, errors = await run(list_tables, storage, in_use)
+        return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS], ids, holders))
 
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:

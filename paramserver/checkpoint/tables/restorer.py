@@ -8,41 +8,41 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from paramserver.base import (
     POLL_INTERVAL,
-    PROBE_TIMEOUT,
     PauseAwareClock,
     PeerId,
-    gather_or_cancel,
     pluralize,
 )
 from paramserver.checkpoint.messages import (
     Acknowledged,
     DropStoredTable,
+    Holder,
     ListStoredTables,
     ReportCheckpoints,
 )
 from paramserver.cluster import (
     MAX_POLL_GAP,
-    ClusterMap,
     Coordinator,
     Leader,
     MapView,
     Member,
     MemberInfo,
     absent_chains,
+    is_gone,
     restore_tables,
     storage_conflicts,
     storage_shards,
     tables_to_restore,
     with_checkpoints,
+    with_stored_id,
 )
 from paramserver.cluster.messages import Problem, StoredTable
 from paramserver.config import ClusterConfig
-from paramserver.errors import NotReady, ParamserverError, StorageFailed
+from paramserver.errors import NotReady, ParamserverError, StorageFailed, WrongCluster
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
 
 log = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ class Restorer:
         self.handlers = collect_handlers(self)
         self._now = asyncio.get_running_loop().time
         self._awake = PauseAwareClock(self._now(), MAX_POLL_GAP)
-        self._absent_since: dict[Member, float] = {}
+        self._silent_since: dict[tuple[Member, int | None], float] = {}  # by shard and renewals
         self._waiting: tuple[float, set[PeerId]] | None = None  # since when, and with which shards
         self._unsaved: set[tuple[str, int]] = set()  # lost tables without a checkpoint
         self._said: list[str] = []
@@ -120,7 +120,7 @@ class Restorer:
             if self.leader.leads and self._shards():
                 try:
                     await self._restore()
-                except StorageFailed as error:
+                except (StorageFailed, WrongCluster) as error:
                     self._say([f"cannot restore tables: {error}"])
                 except NotReady as error:
                     log.debug("cannot restore tables yet: %s", error)
@@ -128,7 +128,7 @@ class Restorer:
                     self._say([f"cannot restore tables: {error}"])
                 await asyncio.sleep(POLL_INTERVAL if self.view.map.restored else POLL_INTERVAL / 4)
             else:
-                self._absent_since, self._waiting, self._said = {}, None, []
+                self._silent_since, self._waiting, self._said = {}, None, []
                 await self.coordinator.changes.until(
                     lambda: self.leader.leads and bool(self._shards()), POLL_INTERVAL
                 )
@@ -139,11 +139,16 @@ class Restorer:
 
     async def _restore(self) -> None:
         before = self.view.map
-        lost = await self._lost_tables(before)
+        self._unsaved &= {(name, entry.attempt) for name, entry in before.tables.items()}
+        absent = [
+            (name, members)
+            for name, members in absent_chains(before, self._registered())
+            if (name, before.tables[name].attempt) not in self._unsaved
+        ]
         shards = sorted(self._shards().values(), key=lambda shard: shard.address)
         conflicts = storage_conflicts(before, {shard.name: shard.storage for shard in shards})
-        if conflicts or not shards or (before.restored == shards[0].storage and not lost):
-            self._waiting = None
+        if conflicts or not shards or (before.restored == shards[0].storage and not absent):
+            self._waiting, self._silent_since = None, {}
             self._say(conflicts)
             return
         self._turn += 1
@@ -152,19 +157,35 @@ class Restorer:
         stored = await self.pool.request(
             shard.address, ListStoredTables(), timeout=self.config.recovery_timeout
         )
+        if stored.cluster_ids and before.cluster_id not in stored.cluster_ids:
+            await self.leader.update_map(lambda view: with_stored_id(view, stored.cluster_ids))
+        # Before its first table, a cluster knows nothing of what the holders have, such as runs.
+        missing = {table.folder for table in stored.tables if table.name not in before.tables}
+        holders = [one for one in stored.holders if not before.founded or missing & {*one.folders}]
+        suspects = [*(one.member for one in holders), *(m for _, chain in absent for m in chain)]
+        gone = await self._gone(suspects, stored.holders)
+        lost = {name for name, members in absent if gone.issuperset(members)}
+        holders = [holder for holder in holders if holder.member not in gone]
+        waits = [_waiting_for(h.member) for h in holders if h.member.id not in self._registered()]
+        if holders and not before.founded:
+            self._say(waits)
+            await asyncio.sleep(POLL_INTERVAL / 2)
+            return
+        held = {folder for holder in holders for folder in holder.folders} & missing
         tables, ambiguous = tables_to_restore(before, stored.tables, lost)
+        tables = {name: table for name, table in tables.items() if table.folder not in held}
         problems = [f"cannot restore a table: {error}" for error in (*stored.errors, *ambiguous)]
         for name in sorted(lost - tables.keys()) if not problems else ():
             log.warning(
-                "table %s has lost all replicas of a slice, and has no checkpoint: drop it",
-                name,
+                "table %s has lost all replicas of a slice, and has no checkpoint: drop it", name
             )
             self._unsaved.add((name, before.tables[name].attempt))
-        self._say(problems)
+        self._say([*problems, *waits])
         if self._awaits_shards(tables):
             return
+        complete = not problems and not held
         await self.leader.update_map(
-            lambda view: restore_tables(view, before, tables, identity, complete=not problems)
+            lambda view: restore_tables(view, before, tables, identity, complete=complete)
         )
         self._waiting = None
         for name, table in tables.items():
@@ -194,25 +215,19 @@ class Restorer:
             log.info("waiting up to %g s for %s before restoring tables", delay, missing)
         return self._now() - self._waiting[0] < delay
 
-    async def _lost_tables(self, cluster_map: ClusterMap) -> set[str]:
-        """Return the durable tables that have a chain whose members are all gone for good."""
-        self._unsaved &= {(name, entry.attempt) for name, entry in cluster_map.tables.items()}
-        registered = {member.id for member in self.coordinator.members.current.values()}
-        chains = [
-            (name, members)
-            for name, members in absent_chains(cluster_map, registered)
-            if (name, cluster_map.tables[name].attempt) not in self._unsaved
-        ]
-        now = self._awake.read(self._now())
-        since = {m: self._absent_since.get(m, now) for _, members in chains for m in members}
-        self._absent_since = since
-        if not since:
-            return set()
-        gone = await gather_or_cancel(self._is_gone(m, now - at) for m, at in since.items())
-        dead = {member for member, is_gone in zip(since, gone, strict=True) if is_gone}
-        return {name for name, members in chains if dead.issuperset(members)}
+    def _registered(self) -> set[PeerId]:
+        return {member.id for member in self.coordinator.members.current.values()}
 
-    async def _is_gone(self, member: Member, absent_for: float) -> bool:
+    async def _gone(self, shards: Iterable[Member], holders: Iterable[Holder]) -> set[Member]:
+        """Return those of ``shards`` that are gone for good. A renewed record is a sign of life."""
+        now, registered = self._awake.read(self._now()), self._registered()
+        renewals = {holder.member: holder.renewals for holder in holders}
+        keys = [(shard, renewals.get(shard)) for shard in shards if shard.id not in registered]
+        since = self._silent_since = {key: self._silent_since.get(key, now) for key in keys}
+        gone = await asyncio.gather(*(self._is_gone(key[0], now - at) for key, at in since.items()))
+        return {shard for (shard, _), dead in zip(since, gone, strict=True) if dead}
+
+    async def _is_gone(self, member: Member, silent_for: float) -> bool:
         """Return True if an unregistered peer has exited, or has been silent for too long.
 
         A silent peer is given time because it may only be frozen or cut off, and may come back with
@@ -221,13 +236,9 @@ class Restorer:
         successor = self.coordinator.members.current.get(member.name)
         if successor is not None and successor.id != member.id:
             return True
-        if absent_for > self.config.recovery_timeout and self.coordinator.quiesced:
+        if silent_for > self.config.recovery_timeout and self.coordinator.quiesced:
             return True
-        try:
-            remote = (await self.pool.connection(member.address, PROBE_TIMEOUT)).remote
-        except ParamserverError as error:
-            return isinstance(error.__cause__, ConnectionRefusedError)
-        return (remote.name, remote.incarnation) != member.id
+        return await is_gone(self.pool, member)
 
     def _say(self, problems: list[str]) -> None:
         """Log a warning for each problem that the previous call did not report."""
@@ -235,3 +246,11 @@ class Restorer:
             if problem not in self._said:
                 log.warning("%s", problem)
         self._said = problems
+
+
+def _waiting_for(shard: Member) -> str:
+    return (
+        f"nothing that shard {shard.name} at {shard.address} had is restored, because it may still "
+        "hold newer pushes; let it reach the coordinator, with the same secret, or stop it with "
+        "SIGTERM, which saves them; a shard that is silent for cluster.recovery_timeout is given up"
+    )

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Callable
 
 from paramserver.base import Notifier, root_cause
-from paramserver.cluster.coordination.documents import ABSENT, Documents
+from paramserver.cluster.coordination.documents import ABSENT, Document, Documents
 from paramserver.cluster.coordination.election import Election, LeaderInfo
+from paramserver.cluster.coordination.gate import SessionGate
 from paramserver.cluster.coordination.layout import Layout, ParentNodes
 from paramserver.cluster.coordination.members import MemberInfo, Members
 from paramserver.cluster.coordination.node_data import NodeReader
@@ -48,6 +49,7 @@ class Coordinator:
         self.documents = Documents(store, self._parents, reader)
         self.records = Records(self.documents, self._layout, self.election, reader)
         self.removals = Removals(self.members, self.election, self.changes)
+        self._gate = SessionGate(self._layout, self.documents, self.members)
 
     def __repr__(self) -> str:
         return f"<Coordinator of {self._layout.base} at {self._store.host}, {self.state}>"
@@ -74,6 +76,20 @@ class Coordinator:
         Only then does a missing member znode mean that its peer has failed.
         """
         return self._store.session.quiesced
+
+    @property
+    def refusal(self) -> str | None:
+        """Why this peer stays out of the coordinator's cluster, or None if it does not."""
+        return self._gate.refusal
+
+    def refuse_sessions(self, judge: Callable[[Document | None], str | None]) -> None:
+        """Use a new session only while ``judge`` finds no reason against the coordinator's map."""
+        self._gate.judge = judge
+        self._store.set_gate(self._gate)
+
+    async def end_session(self) -> None:
+        """Leave the cluster, and join it again unless the judge of `refuse_sessions` objects."""
+        await self._store.end_session()
 
     async def run(self, *, candidate: bool = True) -> None:
         """Watch the cluster until canceled or closed; join the election once registered.

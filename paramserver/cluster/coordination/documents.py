@@ -25,6 +25,7 @@ from paramserver.cluster.coordination.store.interface import (
     OpResult,
     SessionState,
     Set,
+    Stat,
 )
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import (
@@ -198,6 +199,10 @@ class Documents:
             return None
         except Forbidden as error:
             return Document(InvalidDocument(str(error)), ABSENT, "", 0)
+        return self.decode(data, stat)
+
+    def decode(self, data: bytes, stat: Stat) -> Document:
+        """Return the document that a znode holds."""
         try:
             content = self._reader.decode(data)
             value, request = content["value"], str(content["request"])

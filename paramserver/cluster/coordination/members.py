@@ -64,6 +64,7 @@ class MemberInfo:
         memory: The bytes that a shard offers for slices; None for no limit.
         storage: The ID of a shard's ``cluster.storage``, if it has one.
         placement_group: A shard's ``cluster.placement_group``.
+        refusal: Set in the notice of a peer that is no member, to the reason; see `SessionGate`.
     """
 
     name: str
@@ -80,6 +81,7 @@ class MemberInfo:
     memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
     storage: Annotated[str, Field(max_length=64)] | None = None
     placement_group: Annotated[str, Field(max_length=64)] | None = None
+    refusal: Annotated[str, Field(max_length=1000)] | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "roles", tuple(self.roles))
@@ -128,6 +130,7 @@ class Members:
 
     Attributes:
         current: The latest view, by peer name.
+        refused: The peers that have reached the coordinator, but must stay out of its cluster.
         own_info: What this peer has registered, or None before `register`.
         changes: Notified when the view changes and when this peer registers.
     """
@@ -136,6 +139,7 @@ class Members:
         self, store: CoordinationStore, layout: Layout, parents: ParentNodes, reader: NodeReader
     ) -> None:
         self.current: dict[str, MemberInfo] = {}
+        self.refused: list[MemberInfo] = []
         self.changes = Notifier()
         self._store = store
         self._layout = layout
@@ -196,7 +200,7 @@ class Members:
             return [await self._read(name) for name in names]
 
         nodes = await with_retries(self._store.session, self._layout.members, read_all)
-        return [node.info for node in nodes if node is not None and node.info is not None]
+        return [node.info for node in nodes if node and node.info and not node.info.refusal]
 
     async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
         """Return the operations that delete a peer's member znode.
@@ -258,7 +262,9 @@ class Members:
                 if node.fault
             },
         )
-        current = {name: node.info for name, node in nodes.items() if node.info is not None}
+        infos = [node.info for node in nodes.values() if node.info is not None]
+        self.refused = [info for info in infos if info.refusal]
+        current = {info.name: info for info in infos if not info.refusal}
         if current != self.current:
             self.current = current
             self.changes.notify()
@@ -284,7 +290,7 @@ class Members:
     def _parse_node(self, name: str, data: bytes, stat: Stat, before: _Node | None) -> _Node:
         try:
             info = MemberInfo.read(self._reader, data, stat)
-            if info.name != name:
+            if info.name != name and not info.refusal:
                 raise InvalidDocument(f"znode data names another peer: {info.name!r:.100}")
         except InvalidDocument as error:
             same = before is not None and before.owner == stat.owner

@@ -18,7 +18,7 @@ from paramserver.errors import InvalidDocument
 
 log = logging.getLogger(__name__)
 
-VERSION = 2
+VERSION = 3
 """Document format version that this release writes. A missing version means 1."""
 
 MAX_DEPTH = 64

@@ -1,7 +1,7 @@
 """The leader: the one elected peer that changes the cluster map, and starts and ends runs.
 
-Only `service` does I/O. The other modules decide from a `LeaderView` what the next map should be. The
-election is in `paramserver.cluster.coordination`, and failure detection is in
+Only `service` and `roll_call` do I/O. The other modules decide from a `LeaderView` what the next map
+should be. The election is in `paramserver.cluster.coordination`, and failure detection is in
 `paramserver.cluster.failure_detector`.
 
     service           reads the cluster's state and writes the decisions; start reading here
@@ -14,5 +14,6 @@ election is in `paramserver.cluster.coordination`, and failure detection is in
     balance           finds the next move that spreads a table more evenly
     moves             decides when such a move starts
     durable           creates and restores tables that have checkpoints in storage
+    roll_call         waits until the replicas have confirmed a map that was recovered from a peer
     recovery_timer    tracks how long a run has been waiting for a missing peer
 """

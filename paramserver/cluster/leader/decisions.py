@@ -41,14 +41,15 @@ def decide(view: LeaderView) -> Decision:
     configuration fails, even if it is already active.
     """
     if view.map_lost:
-        decision = _restore_map(view)
+        decision = Decision(map=_flag_lost_runs(view))
     else:
         decision = _end_run(view)
-        for step in (_flag_lost_runs, repair_chains, schedule_runs, rebalance):
+        steps = [_flag_lost_runs, repair_chains, schedule_runs, rebalance]
+        if view.map.recovering:
+            steps = [_end_recovery, _flag_lost_runs, schedule_runs]
+        for step in steps:
             if decision.map is None and (changed := step(view)) is not view.map:
                 decision.map = changed
-        if decision.map is None and view.map_conflict:  # peers only accept a higher revision
-            decision.map = view.map.revised()
     needed = {*view.runs, *view.invalid_runs, *view.runs_in_doubt}
     decision.expired_outcomes = sorted(view.outcomes - needed | view.stale_outcomes)
     for name, reason in view.invalid_runs.items():
@@ -59,23 +60,15 @@ def decide(view: LeaderView) -> Decision:
     return decision
 
 
-def _restore_map(view: LeaderView) -> Decision:
-    """Decide to store the last known map again, after the coordinator has lost it.
-
-    An active run whose configuration was lost too would then look as if its driver had withdrawn it, so
-    the run is marked with ``config_lost``. The mark needs a new revision. The leader therefore first
-    waits until all members have registered again, because one of them may already follow a map with
-    that revision.
-    """
-    if view.lost_runs and not view.quiesced:
-        return Decision()
-    return Decision(map=_flag_lost_runs(view))
+def _end_recovery(view: LeaderView) -> ClusterMap:
+    return view.map.revised(recovering=False) if view.map_confirmed else view.map
 
 
 def _flag_lost_runs(view: LeaderView) -> ClusterMap:
     """Return a map in which exactly the runs in ``view.lost_runs`` have ``config_lost`` set.
 
-    The result is ``view.map`` itself if that is already the case.
+    Without that mark, such a run would look as if its driver had withdrawn it. The result is
+    ``view.map`` itself if nothing changes.
     """
     lost = view.lost_runs
     changed = {
@@ -208,7 +201,7 @@ def _check_run(view: LeaderView, run: RunEntry) -> Decision:
         outcome = {"status": "finished", "attempt": run.attempt}
         return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})
     lost = lost_chains(view, run.name)
-    if not lost:
+    if not lost or view.map.recovering:
         return Decision()
     total = sum(view.map.tables[table].slices for table in run.tables)
     scheduler = view.map.scheduler(run.name)

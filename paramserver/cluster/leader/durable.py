@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 from paramserver.base import PeerId
@@ -12,7 +12,7 @@ from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import ClusterMap, Member, TableStorage
 from paramserver.cluster.messages import StoredTable
 from paramserver.config import parse_table_spec
-from paramserver.errors import NotReady
+from paramserver.errors import NotReady, WrongCluster
 
 RESTORE_PENDING = (
     "the cluster has not restored its tables from cluster.storage yet: retry shortly, or see "
@@ -122,15 +122,32 @@ def tables_to_restore(
         return table.name in lost and entry.storage.folder == table.folder
 
     found: dict[str, list[StoredTable]] = {}
-    for table in filter(is_needed, sorted(stored, key=lambda table: table.time)):
+    for table in filter(is_needed, sorted(stored, key=lambda table: table.folder)):
         found.setdefault(table.name, []).append(table)
     errors = [
-        f"the folders {', '.join(table.folder for table in tables)} (the newest last) all hold a "
+        f"the folders {', '.join(table.folder for table in tables)} all hold a "
         f"table {name!r}: move all but one out of cluster.storage"
         for name, tables in found.items()
         if len(tables) > 1
     ]
     return {name: tables[0] for name, tables in found.items() if len(tables) == 1}, errors
+
+
+def with_stored_id(view: LeaderView, cluster_ids: Sequence[str]) -> ClusterMap:
+    """Return a map whose cluster is one of those that have used the storage.
+
+    Raises:
+        WrongCluster: This is another cluster, which has had tables of its own.
+    """
+    if view.map.cluster_id in cluster_ids:
+        return view.map
+    if view.map.founded:
+        raise WrongCluster(
+            f"cluster.storage belongs to cluster {cluster_ids[0]}, but this is cluster "
+            f"{view.map.cluster_id}: give each its own cluster.name or, if the other one is gone for "
+            "good, delete the folder cluster-id in the storage"
+        )
+    return view.map.revised(cluster_id=cluster_ids[0])
 
 
 def restore_tables(
@@ -153,7 +170,7 @@ def restore_tables(
         before: The map from before the storage was listed.
         tables: The tables to restore by name, as returned by `tables_to_restore`.
         identity: The ID of the storage that was listed.
-        complete: True if the storage holds no unreadable table.
+        complete: True if the storage holds no further table that must be restored.
 
     Raises:
         NotReady: The cluster has changed, so the storage must be listed again.
@@ -166,7 +183,8 @@ def restore_tables(
     for name, table in tables.items():
         old, entry = before.tables.get(name), cluster_map.tables.get(name)
         is_same = (old and old.attempt) == (entry and entry.attempt)
-        if not shards or not is_same or (entry is not None and name not in absent):
+        is_lost = entry is None or (name in absent and not cluster_map.recovering)
+        if not shards or not is_same or not is_lost:
             raise NotReady(f"the cluster changed before table {name!r} could be restored")
         segment = max(table.segment, entry.storage.segment if entry and entry.storage else 0) + 1
         spec = parse_table_spec(name, table.spec)
@@ -183,6 +201,8 @@ def restore_tables(
         cluster_map = _with_storage(cluster_map, {name: storage})
     if complete and cluster_map.restored != identity:
         return cluster_map.revised(restored=identity)
+    if not complete and not cluster_map.founded:  # it has a table, although that cannot be read
+        return cluster_map.revised(founded=True)
     return cluster_map
 
 

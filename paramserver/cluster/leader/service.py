@@ -7,16 +7,16 @@ logic is in `paramserver.cluster.leader.decisions`.
 
 The coordinator may lose the map or roll it back, possibly before a watch has delivered it to the
 leader. So the leader compares the stored map with the last map that it read or wrote, and with the maps
-that the members report when they are probed. It then stores the newest of these maps.
+that the members report when they are probed. It merges what they add into the stored map; see
+`paramserver.cluster.history`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 
 from paramserver.base import (
@@ -34,6 +34,7 @@ from paramserver.cluster.coordination.layout import is_name
 from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.cluster.failure_detector import FailureDetector
+from paramserver.cluster.history import initial_map, merged, needs_merge, new_id, stamped
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.durable import with_durable_table
 from paramserver.cluster.leader.failover import (
@@ -43,10 +44,11 @@ from paramserver.cluster.leader.failover import (
 )
 from paramserver.cluster.leader.moves import BrokenLinks
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
+from paramserver.cluster.leader.roll_call import RollCall
 from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
-from paramserver.cluster.map import ClusterMap, Member, RunEntry, initial_map, parse_map
+from paramserver.cluster.map import ClusterMap, Member, RunEntry, parse_map
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.messages import GetMap
+from paramserver.cluster.messages import GetMap, MapVersion
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config import RunSpec, TableSpec, WorkerScope
@@ -58,6 +60,7 @@ from paramserver.errors import (
     ParamserverError,
     StoreError,
     ValueTooLarge,
+    WrongCluster,
 )
 from paramserver.rpc import ConnectionPool
 
@@ -77,7 +80,6 @@ class Leader:
         view: The newest cluster map known to this peer.
         stored: Reads and serializes the coordinator's map.
         detector: Reports unreachable members.
-        adopt: Applies a map to ``view`` and to this peer's components, if it is newer.
         is_finished: Asks the scheduler at an address whether the named run has finished.
         replicas: Replication factor of new tables.
         recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
@@ -95,7 +97,6 @@ class Leader:
     view: MapView
     stored: StoredMap
     detector: FailureDetector
-    adopt: Callable[[ClusterMap], None]
     _: KW_ONLY
     is_finished: Callable[[str, str], Awaitable[bool]]
     replicas: int
@@ -108,8 +109,11 @@ class Leader:
         self.snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
         self._broken_links = BrokenLinks()
         self._last_stored = ClusterMap()  # the newest map read from or written to the coordinator
+        self._stored_term: Term | None = None  # in which that map was last read
+        self._last_written: MapVersion | None = None
         self._probed_term: Term | None = None
         self._rejoin_deadline = self.clock() + self.rejoin_grace
+        self._roll_call = RollCall(self.pool, self.recovery_timeout, self.clock)
         self._changes = Notifier()
         self._specs = RunSpecs()
         self._dirty = True
@@ -127,6 +131,11 @@ class Leader:
         """True if this peer is currently the leader."""
         return self.coordinator.election.leads
 
+    @property
+    def awaits_rejoin(self) -> bool:
+        """True while the peers of this coordinator's predecessor may not have reconnected yet."""
+        return self.clock() < self._rejoin_deadline
+
     def wake(self) -> None:
         """Make the leader examine the cluster again, as the members, runs or map may have changed."""
         self._dirty = True
@@ -139,6 +148,8 @@ class Leader:
             self._dirty = False
             if not self.leads:
                 self.last_view = None
+                if self.view.map.has_seen(self._last_stored.version):
+                    self._last_stored = ClusterMap()
                 self.coordinator.records.report("the leader", {})
                 continue
             try:
@@ -168,8 +179,6 @@ class Leader:
                 log.warning("run %s ended: %s", run, outcome.get("error", outcome["status"]))
                 await self.coordinator.records.put_outcome(run, outcome)
             if decision.map is not None:
-                if view.map_lost:
-                    log.warning("the coordinator lost the cluster map: restoring it from this peer")
                 await self._write_decision(view, decision.map, version)
             for run in decision.expired_outcomes:  # last, so that a failure blocks nothing
                 await self.coordinator.records.delete_outcome(run, as_leader=True)
@@ -216,7 +225,7 @@ class Leader:
         Those runs would otherwise wait forever for a map that cannot be stored.
         """
         try:
-            await self._write(cluster_map, version)
+            await self._write(view, cluster_map, version)
         except ValueTooLarge as error:
             started = [run for name, run in cluster_map.runs.items() if name not in view.map.runs]
             if not cluster_map.runs or cluster_map.chains == view.map.chains:  # no run is to blame
@@ -240,20 +249,26 @@ class Leader:
                 await self.coordinator.records.delete_config(spec.name, as_leader=True)
 
     async def create_table(
-        self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool
-    ) -> int:
-        """Add a table to the cluster map. See `add_table` for the arguments.
+        self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool, cluster_id: str | None
+    ) -> MapVersion:
+        """Add a table to the cluster ``cluster_id``. See `add_table` for the other arguments.
 
         Returns:
-            The revision of a map that contains the table.
+            The version of a map that contains the table.
 
         Raises:
             NotReady: This peer is not the leader, or the cluster has no shard.
             TableExists: A conflicting table with this name exists.
             Rejected: The map would exceed its size limit.
+            WrongCluster: This is another cluster.
         """
 
         def create(view: LeaderView) -> ClusterMap:
+            if cluster_id is not None and view.map.cluster_id not in (None, cluster_id):
+                raise WrongCluster(
+                    f"the request for cluster {cluster_id} has reached cluster "
+                    f"{view.map.cluster_id}: to use that one, connect again"
+                )
             added = add_table(
                 view, name, spec, MAX_TABLES_BYTES, creation=creation, exist_ok=exist_ok
             )
@@ -261,11 +276,11 @@ class Leader:
 
         return await self.update_map(create)
 
-    async def drop_table(self, name: str, attempt: int) -> int:
+    async def drop_table(self, name: str, attempt: int) -> MapVersion:
         """Remove one attempt of a table from the cluster map, if it is still there.
 
         Returns:
-            The revision of a map without the table.
+            The version of a map without the table.
 
         Raises:
             NotReady: This peer is not the leader.
@@ -281,7 +296,7 @@ class Leader:
         Raises:
             NotReady: This peer is not the leader.
         """
-        await self.update_map(
+        await self._update_chains(
             lambda view: finish_catch_up(view.map, sender, successor, chain_version, owners)
         )
 
@@ -313,7 +328,17 @@ class Leader:
             rejected = self.snapshot_rejects if snapshots else None
             return remove_unreachable(view, sender, successor, revision, owners, rejected=rejected)
 
-        await self.update_map(remove)
+        await self._update_chains(remove)
+
+    async def _update_chains(self, change: Callable[[LeaderView], ClusterMap]) -> None:
+        """Like `update_map`, but raise `NotReady` while the map's chains may be out of date."""
+
+        def change_if_confirmed(view: LeaderView) -> ClusterMap:
+            if view.map.recovering:
+                raise NotReady("the leader waits for all replicas to confirm the recovered map")
+            return change(view)
+
+        await self.update_map(change_if_confirmed)
 
     async def read_view(self) -> LeaderView:
         """Return the state of the cluster as the coordinator has it now.
@@ -324,14 +349,14 @@ class Leader:
         async with self._lock:
             try:
                 return (await self._read_view())[0]
-            except StoreError as error:
+            except (Fenced, StoreError) as error:
                 raise NotReady(f"the leader cannot read the cluster map: {error}") from error
 
-    async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
+    async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> MapVersion:
         """Apply the function ``change`` to the cluster's state, and store the map that it returns.
 
-        The map is written only if it is newer than the stored map. This method returns the revision
-        number of the map that ``change`` returned.
+        The map is written only if it is newer than the stored map. This method returns the version of
+        the stored map afterward.
         """
         if not self.leads:
             raise NotReady("this peer is not the cluster leader: retry the request")
@@ -344,41 +369,19 @@ class Leader:
                         "active run yet: retry shortly"
                     )
                 cluster_map = change(view)
-                if cluster_map.revision > view.map.revision:
-                    await self._write(cluster_map, version)
+                if cluster_map.revision > view.map.revision or view.map_lost:
+                    cluster_map = await self._write(view, cluster_map, version)
             except (Fenced, StoreError) as error:
                 raise NotReady(f"the leader cannot write the cluster map: {error}") from error
-            return cluster_map.revision
+            return cluster_map.version
 
     async def _read_view(self) -> tuple[LeaderView, int]:
         """Read the leader's view of the cluster, and the store version of the map node.
 
-        The map's revision must never go back, even if the coordinator does, as when ZooKeeper is
-        restored from a backup. Peers ignore a map that is older than the one they follow, and an old
-        map may name replicas that have since missed committed updates. So if the stored map is older
-        than the newest one that this peer or a probed member knows, the view holds that newer map and
-        has ``map_lost`` set. The leader then writes the newer map back before it decides anything else.
-
-        For example, revision 20 has the chain [A, B], and revision 21 removes the frozen A. B goes on
-        to commit updates alone. ZooKeeper is then restored to revision 20. If the leader built on that
-        map, it could make A the primary again and lose B's updates. Instead, it finds revision 21 in
-        its own cache or in B's reply to a probe, and stores that map again.
-
         Raises:
-            InvalidDocument: The stored map is invalid.
+            InvalidDocument, Fenced: See `_read_map`.
         """
-        await self._fetch_newer_maps()
-        document = await self.coordinator.records.map_document()
-        cluster_map = self.stored.read(document)
-        if cluster_map.revision < self._last_stored.revision:
-            self.adopt(self._last_stored)
-        else:
-            self._last_stored = cluster_map
-        known = self.view.map
-        if document is None and not known.revision:
-            cluster_map = initial_map(time.time())
-        map_lost = cluster_map.revision < known.revision
-        current = known if map_lost else cluster_map
+        current, map_lost, version = await self._read_map()
         runs = self._specs.parse(await self.coordinator.records.config_documents())
         for name, run in current.runs.items():
             if (map_lost or run.config_lost) and name in runs and run.supersedes(runs[name]):
@@ -408,7 +411,7 @@ class Leader:
                 name: reason for name, reason in self._specs.invalid_runs.items() if is_name(name)
             },
             map_lost=map_lost,
-            map_conflict=self._has_conflict(cluster_map.revision),
+            map_confirmed=await self._roll_call.is_over(current, self._heard(current)),
             quiesced=self.coordinator.quiesced,
             removed=self.coordinator.removals.removed,
             suspects=self.coordinator.removals.suspects,
@@ -433,30 +436,56 @@ class Leader:
         preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
         view = replace(view, finished=frozenset(finished))
-        return view, document.version if document is not None else ABSENT
+        return view, version
 
-    async def _fetch_newer_maps(self) -> None:
-        """Adopt the maps of members that are ahead of the coordinator, because it rolled back.
+    async def _read_map(self) -> tuple[ClusterMap, bool, int]:
+        """Return the cluster map, whether it had to be recovered, and its znode's version.
 
-        A new leader first waits for one round of probes. Otherwise it could write a different map
-        under a revision that some members already follow.
+        The map must never go back, even if the coordinator does, as when it restarts or ZooKeeper is
+        restored from a backup. An old map may name replicas that have since missed committed updates.
+        So the maps of this peer and of the probed members are merged into the stored map, and the
+        leader writes the result before it decides anything else.
+
+        For example, revision 20 has the chain [A, B], and revision 21 removes the frozen A. B goes on
+        to commit updates alone. ZooKeeper is then restored to revision 20. If the leader built on that
+        map, it could make A the primary again and lose B's updates. Instead, it finds revision 21 in
+        its own cache or in B's reply to a probe. A new leader therefore first waits for one round of
+        probes.
+
+        Raises:
+            InvalidDocument: The stored map is invalid.
+            Fenced: This peer is about to be refused by the stored map's cluster.
         """
         detector, term = self.detector, self.coordinator.election.term
         if term != self._probed_term:
             await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
             self._probed_term = term
-        reported = {peer: reply.map_revision for peer, reply in detector.replies.items()}
-        known = max(self.view.map.revision, self._last_stored.revision)
-        if (newest := max(reported.values(), default=0)) <= known:
-            return
-        if self.stored.read(await self.coordinator.records.map_document()).revision < newest:
-            members = self._members_by_id().items()
-            await self._fetch_maps(m for peer, m in members if reported.get(peer) == newest)
+        # Before the read, so that a map which has been stored meanwhile does not look lost.
+        known, members = [self._last_stored, self.view.map], self._members_by_id()
+        reported = {r.map_version: members[p] for p, r in detector.replies.items() if p in members}
+        document = await self.coordinator.records.map_document()
+        if (refusal := self.stored.refusal(document)) is not None:
+            raise Fenced(f"this peer cannot lead, because {refusal}")
+        current = stored = self.stored.read(document)
+        # A leader that has read the map in its current term has not missed any change since.
+        latest = known[0] if term == self._stored_term else None
+        if not needs_merge(self._last_stored, stored):
+            self._last_stored, self._stored_term = stored, term
+        ahead = [member for version, member in reported.items() if not stored.has_seen(version)]
+        known += await asyncio.gather(*map(self._fetch_map, ahead)) if ahead else ()
+        for held in known:
+            if needs_merge(held, current):
+                current = merged(current, held, is_latest=held is latest)
+        version = document.version if document is not None else ABSENT
+        return current if current.revision else initial_map(), current is not stored, version
 
-    def _has_conflict(self, revision: int) -> bool:
-        """Return True if some peer follows a map with this revision that is not the stored one."""
-        maps = [(r.map_revision, r.map_conflict) for r in self.detector.replies.values()]
-        return (revision, True) in (*maps, (self.view.map.revision, self.view.conflict))
+    def _heard(self, cluster_map: ClusterMap) -> set[PeerId]:
+        """Return the members that are known to have no map which ``cluster_map`` has not seen."""
+        if not cluster_map.recovering:
+            return set()
+        replies = self.detector.replies.items()
+        heard = {peer for peer, reply in replies if cluster_map.has_seen(reply.map_version)}
+        return heard | {self.detector.me}
 
     async def _outcomes(
         self, runs: Mapping[str, RunSpec | RunEntry]
@@ -506,74 +535,37 @@ class Leader:
             log.debug("cannot query the phase of run %s: %s", run, error)
             return False
 
-    async def _write(self, cluster_map: ClusterMap, version: int) -> None:
-        if version == ABSENT and not self.view.map.revision:
-            await self._check_no_map_exists()
-        await self.coordinator.records.put_map(cluster_map.dump(), version)
-        self._last_stored = cluster_map
-        self.wake()
+    async def _write(self, view: LeaderView, cluster_map: ClusterMap, version: int) -> ClusterMap:
+        """Store a map that was derived from ``view.map``, and return it as it was stored.
 
-    async def _check_no_map_exists(self) -> None:
-        """Query the other members for an existing map before writing the initial one.
-
-        A peer that just joined may be leading a cluster whose coordinator was wiped.
+        A timeline continues only from this leader's last successful write. Otherwise two different maps
+        could get the same version, as when a write whose reply was lost is rolled back.
 
         Raises:
-            BadVersion: A member had a map, which this peer has now adopted; or a peer with a map
-                may still rejoin.
+            BadVersion: The stored map has changed, or peers with an earlier map may still rejoin.
         """
-        members = self.coordinator.members
-        await self._fetch_maps([m for m in members.current.values() if m != members.own_info])
-        if self.view.map.revision:
-            self.wake()
-            raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
-        if self.clock() < self._rejoin_deadline:
+        if not view.map.founded and self.awaits_rejoin:
             raise BadVersion("waiting for peers that may rejoin with an earlier cluster map")
-
-    async def recover_map(self) -> None:
-        """Fetch newer maps from joining members, until cancelled. Runs on the coordinator's host.
-
-        The embedded coordinator loses the map when it restarts, while a run may continue. If no
-        member supplies a map within the rejoin grace period, this peer creates an initial one,
-        which tells clients of an earlier cluster that it is gone. Fetching continues afterward: the
-        initial revision is a timestamp, and if a reboot set the clock back, members would ignore this
-        peer's maps.
-        """
-        queried: set[PeerId] = set()
-        while True:
-            known = self.view.map.revision
-            current, members = self._members_by_id(), self.coordinator.members
-            others = {
-                peer: member for peer, member in current.items() if member != members.own_info
-            }
-            new = [member for peer, member in others.items() if peer not in queried]
-            responded = await self._fetch_maps(new)
-            queried = queried & current.keys() | responded
-            if self.view.map.revision != known:
-                self.wake()
-            elif not known and len(responded) == len(new) and self.clock() >= self._rejoin_deadline:
-                with contextlib.suppress(StoreError):
-                    await self.coordinator.records.create_map(initial_map(time.time()).dump())
-            await asyncio.sleep(POLL_INTERVAL)
+        continues = view.map_lost or view.map.version == self._last_written
+        cluster_map = stamped(view.map, cluster_map, view.map.timeline if continues else new_id())
+        self._last_written = None
+        await self.coordinator.records.put_map(cluster_map.dump(), version)
+        if view.map_lost:
+            log.warning("the coordinator had lost the cluster map: recovered it from the peers")
+        self._last_stored, self._last_written = cluster_map, cluster_map.version
+        self.wake()
+        return cluster_map
 
     def _members_by_id(self) -> dict[PeerId, MemberInfo]:
         members = self.coordinator.members.current.values()
         return {member.id: member for member in members}
 
-    async def _fetch_maps(self, members: Iterable[MemberInfo]) -> set[PeerId]:
-        """Adopt the newest map that these members know, and return the members that responded."""
-        responded = set()
-
-        async def fetch(member: MemberInfo) -> None:
-            try:
-                reply = await self.pool.request(
-                    member.address, GetMap(0, 0.0), timeout=PROBE_TIMEOUT
-                )
-                if reply.document is not None:
-                    self.adopt(parse_map(reply.document))
-                responded.add(member.id)
-            except ParamserverError as error:
-                log.debug("cannot fetch the cluster map from %s: %s", member.name, error)
-
-        await asyncio.gather(*map(fetch, members))
-        return responded
+    async def _fetch_map(self, member: MemberInfo) -> ClusterMap:
+        """Return a member's cluster map, or an empty one if it does not answer."""
+        try:
+            request = GetMap(MapVersion(), 0.0)
+            reply = await self.pool.request(member.address, request, timeout=PROBE_TIMEOUT)
+            return parse_map(reply.document) if reply.document is not None else ClusterMap()
+        except ParamserverError as error:
+            log.debug("cannot fetch the cluster map from %s: %s", member.name, error)
+            return ClusterMap()

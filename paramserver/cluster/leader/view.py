@@ -31,14 +31,14 @@ class LeaderView:
 
     Attributes:
         present: The registered peers by name.
-        map: The cluster map; the last known one if ``map_lost`` is set.
+        map: The cluster map. If ``map_lost`` is set, it is the recovered one, which is not stored yet.
         runs: The submitted runs with a valid configuration, by name.
         outcomes: Names of the runs that have ended.
         replicas: Replication factor of new tables.
         invalid_runs: The validation error of each run with an invalid configuration.
         stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
-        map_lost: True if the coordinator's map is missing or older than the last known one.
-        map_conflict: True if a member follows a different map with the revision of ``map``.
+        map_lost: True if the coordinator's map is missing, or lacks changes that a peer knows of.
+        map_confirmed: True if the map is ``recovering``, and its roll call is over.
         abandoned: Names of the runs whose configuration the coordinator lost, and that their drivers
             did not resubmit in time.
         finished: Names of the active runs whose scheduler reports that they have finished.
@@ -62,7 +62,7 @@ class LeaderView:
     invalid_runs: Mapping[str, str] = field(default_factory=dict)
     stale_outcomes: frozenset[str] = frozenset()
     map_lost: bool = False
-    map_conflict: bool = False
+    map_confirmed: bool = False
     abandoned: frozenset[str] = frozenset()
     finished: frozenset[str] = frozenset()
     quiesced: bool = True

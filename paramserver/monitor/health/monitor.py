@@ -24,7 +24,7 @@ from paramserver.base import (
     Clock,
     PeerId,
 )
-from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView
+from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, MemberInfo
 from paramserver.cluster.messages import (
     GetHealth,
     GetHealthReply,
@@ -117,6 +117,8 @@ class HealthMonitor:
         coordinator = self._coordinator
         if coordinator is None:
             return []
+        if coordinator.refusal is not None and (own := coordinator.members.own_info) is not None:
+            return [_refused(own, coordinator.refusal)]
         if coordinator.state != "connected":
             text = f"the coordinator is {coordinator.state}: using the last known cluster map"
             return [_problem("coordinator_disconnected", text)]
@@ -125,6 +127,7 @@ class HealthMonitor:
             _problem("invalid_document", f"{path}: {faults[path]}")
             for path in sorted(faults, key=lambda path: not path.endswith("/map"))
         ]
+        problems += [_refused(peer, peer.refusal) for peer in coordinator.members.refused]
         since = self._leaderless_since
         if since is not None and self.clock() - since >= PROBLEM_GRACE:
             text = "the cluster has no leader: failures are not repaired, and no run can start"
@@ -263,6 +266,15 @@ class HealthMonitor:
                     await coordinator.records.put_health(assessed.model_dump())
             except ParamserverError as error:
                 log.debug("cannot write the health report, will retry: %s", error)
+
+
+def _refused(peer: MemberInfo, reason: str | None) -> Problem:
+    text = (
+        f"peer {peer.name} at {peer.address} is refused, because {reason}; both keep their tables: "
+        "connect a client to that address to copy what you need, and then restart that peer, which "
+        "discards its copies"
+    )
+    return Problem(kind="peer_refused", message=text, peers=[peer.name])
 
 
 def _problem(kind: ProblemKind, message: str) -> Problem:

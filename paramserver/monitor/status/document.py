@@ -183,6 +183,7 @@ class Status(TypedDict, total=False):
     Attributes:
         version: See `VERSION`.
         cluster: The cluster's name.
+        cluster_id: Its ID, or None if it has none yet, because it has never had a table.
         time: When the document was built, in Unix seconds.
         health: The cluster's problems and checkpoints.
         members: The peers by name.
@@ -203,6 +204,7 @@ class Status(TypedDict, total=False):
 
     version: Required[int]
     cluster: Required[str]
+    cluster_id: str | None
     time: float
     health: HealthDocument
     members: dict[str, MemberInfo]
@@ -229,6 +231,7 @@ def describe_cluster(
     return {
         "version": VERSION,
         "cluster": name,
+        "cluster_id": cluster_map.cluster_id,
         "time": now,
         "health": {"state": state, "problems": health.problems, "checkpoints": checkpoints},
         "members": {one.name: one for one in sorted(members, key=lambda member: member.name)},

@@ -159,7 +159,9 @@ class DriverHost:
             return None
         own = coordinator.members.own_info
         able = coordinator.state == "connected" and coordinator.quiesced and own and not own.leaving
-        if able and len(self._drivers) < MAX_DRIVERS:
+        # After a restart of the coordinator, the run may go on with shards that are not back yet.
+        is_known = peer.view.map.founded or peer.view.map.restored is not None
+        if able and is_known and len(self._drivers) < MAX_DRIVERS:
             await self._take_over(run, tenure + 1)
         return None
 

@@ -511,7 +511,7 @@ class Driver:
         placed = view.map.has_run(spec.name, spec.attempt)
         dropped = not self.started and not placed and view.map.queued(spec.name) is None
         flagged = placed and view.map.runs[spec.name].config_lost
-        wiped = flagged or (view.lost and (placed or not self.started))
+        wiped = flagged or (view.lost and not placed and not self.started)
         if not (wiped or dropped) or coordinator.state != "connected":
             return
         try:

@@ -58,6 +58,9 @@ def simulate(
     scripts: Annotated[
         bool, typer.Option("--scripts", help="Simulate workers that execute a script.")
     ] = False,
+    lost_state: Annotated[
+        bool, typer.Option("--lost-state", help="Restart the coordinator; add a second cluster.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -82,6 +85,7 @@ def simulate(
         slow_network=slow_network,
         faulty_disk=faulty_disk,
         scripts=scripts,
+        lost_state=lost_state,
     ):
         completed += 1
         events.update(result.events)

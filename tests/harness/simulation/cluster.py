@@ -60,6 +60,7 @@ class Member:
         self.name = name
         self.shard = shard
         self.worker = worker
+        self.candidate = shard or worker
         self.speed = 1
         """How many times faster than `Cluster.work` it computes."""
         self.process = Process(name)
@@ -149,7 +150,6 @@ class Member:
             self.document = StatusStub(status, ready)
             return self.document
 
-        is_candidate = self.shard or self.worker
         if self.worker:
             backend = ArithmeticBackend(max_subtree=(1, 2, 64)[sum(self.name.encode()) % 3])
             self.role = ScriptRole("run") if cluster.script else WorkerRole(backend)
@@ -160,7 +160,7 @@ class Member:
             shard=self.shard,
             role=self.role,
             join=cluster.address if self is not cluster.host else None,
-            candidate=is_candidate,
+            candidate=self.candidate or self.shard,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
             network=SimulatedNetwork(
                 cluster.fabric,
@@ -171,6 +171,7 @@ class Member:
             clock=loop.time,
             open_page=show,
             storage=cluster.storage if self.shard else None,
+            state=cluster.state,
         )
         return self.peer
 
@@ -236,6 +237,8 @@ class Cluster:
         self.host = Member(self, "host", shard=False, worker=False)
         self.storage: Directory | None = None
         """The shards' ``cluster.storage``."""
+        self.state: Directory | None = None
+        """The disk on which the host remembers the cluster's ID."""
         self.service: Callable[[Member, Peer], Coroutine[None, None, None]] | None = None
         """Runs beside each shard's peer."""
         self.script: Callable[[ScriptRole], Coroutine[None, None, None]] | None = None

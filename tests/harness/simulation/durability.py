@@ -371,7 +371,7 @@ class _Clients:
     async def _finish(self, table: Table) -> None:
         await table.checkpoint()
         files = self._world.storage.files
-        manifests = [key for key, content in files.items() if key.endswith(".json") and content]
+        manifests = [key for key, content in files.items() if "/log/" in key and content]
         if len(manifests) > MIN_KEPT:
             raise InvariantViolation(f"old checkpoints were not deleted: {manifests}")
         await self._world.client.drop_table(TABLE)
@@ -498,6 +498,6 @@ async def run_durable_scenario(
         await asyncio.sleep(1)
         if tables := await world.client.tables():
             raise InvariantViolation(f"a dropped table came back: {tables}")
-        if world.storage.files:
-            raise InvariantViolation(f"a dropped table left files: {[*world.storage.files]}")
+        if left := [key for key in world.storage.files if key.startswith("tables/")]:
+            raise InvariantViolation(f"a dropped table left files: {left}")
         await world.close()

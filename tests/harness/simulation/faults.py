@@ -7,8 +7,10 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from paramserver.cluster.coordination.node_data import encode
 from paramserver.cluster.coordination.store.interface import ANY, Create, Delete, Set
 from paramserver.cluster.coordination.store.messages import Transact
+from paramserver.cluster.history import initial_map
 from paramserver.errors import StoreError
 from paramserver.scheduler.messages import CheckpointDone
 from tests.harness.simulation.cluster import Cluster, Member
@@ -224,6 +226,22 @@ async def _old_map(cluster: Cluster, fault: Fault) -> None:
     cluster.write(Set(f"{cluster.base}/map", cluster.first_map, ANY))
 
 
+async def _lost_state(cluster: Cluster, fault: Fault) -> None:
+    """Let the coordinator lose its sessions, the map and the runs, while one peer is cut off."""
+    tree, base = cluster.tree, cluster.base
+    own = cluster.host.peer.coordinator.session.id if cluster.host.peer else 0
+    with contextlib.suppress(StoreError):
+        for folder in ("config", "outcomes"):
+            for name in tree.children(f"{base}/{folder}"):
+                cluster.write(Delete(f"{base}/{folder}/{name}", ANY))
+    cluster.write(Set(f"{base}/map", encode({"request": "", "value": initial_map().dump()}), ANY))
+    for session in [*tree.sessions]:
+        if session != own:
+            tree.end(session)
+    late = fault.target if fault.target != "host" else fault.other
+    await _partition(cluster, fault._replace(target=late, other="host"))
+
+
 async def _invalid_nodes(cluster: Cluster, fault: Fault) -> None:
     """Write invalid nodes to the coordination store, and delete them later."""
     base = cluster.base
@@ -269,3 +287,6 @@ _FAULTS[TERMINATE] = _terminate
 NOT_FINITE = "not finite"
 """A further kind, for scenarios with a worker to spare: the run bans the one that it hits."""
 _FAULTS[NOT_FINITE] = _not_finite
+LOST_STATE = "lost state"
+"""A further kind, which takes the place of some faults "old map"."""
+_FAULTS[LOST_STATE] = _lost_state

@@ -33,6 +33,7 @@ from tests.harness.simulation.durability import (
 from tests.harness.simulation.faults import TERMINATE, inject
 from tests.harness.simulation.invariants import InvariantChecker, MapPollChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
+from tests.harness.simulation.lost_state import LostStateScenario, run_lost_state_scenario
 from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
@@ -96,13 +97,14 @@ def simulate(
     slow_network: bool = False,
     faulty_disk: bool = False,
     scripts: bool = False,
+    lost_state: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
     With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
     shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
-    script.
+    script. With ``lost_state``, the coordinator restarts under a library's table.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -110,6 +112,8 @@ def simulate(
     scenario = (
         DurableScenario.generate(seed, rows=rows)
         if durable
+        else LostStateScenario.generate(seed)
+        if lost_state
         else ScriptScenario.generate(seed)
         if scripts
         else DiskScenario.generate(seed, rows=rows)
@@ -122,7 +126,12 @@ def simulate(
 
 
 def simulate_scenario(
-    scenario: Scenario | DurableScenario | DiskScenario | DetachedScenario | ScriptScenario,
+    scenario: Scenario
+    | DurableScenario
+    | DiskScenario
+    | DetachedScenario
+    | ScriptScenario
+    | LostStateScenario,
     seed: int,
     *,
     storage: bool = False,
@@ -141,7 +150,7 @@ def simulate_scenario(
         mock.patch("paramserver.shard.memory.MIN_POOLED_SIZE", 1),  # or no array would be reused
         mock.patch("secrets.token_hex", lambda size: names.randbytes(size).hex()),
         _capture_logs(loop, trace),
-        small_limits(() if isinstance(scenario, DetachedScenario) else scenario.limits),
+        small_limits(getattr(scenario, "limits", ())),
         virtual_wall_clock(loop) if storage else nullcontext(),
         checked_takeovers(loop.violations.append),
         ExitStack() as observers,
@@ -157,6 +166,8 @@ def simulate_scenario(
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
                 if isinstance(scenario, DurableScenario)
+                else run_lost_state_scenario(scenario, loop, trace, events)
+                if isinstance(scenario, LostStateScenario)
                 else run_disk_scenario(scenario, loop, trace, Path(directory), events)
                 if isinstance(scenario, DiskScenario)
                 else run_script_scenario(scenario, loop, trace, Path(directory), events)

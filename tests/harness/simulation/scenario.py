@@ -13,7 +13,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.arithmetic import LAYERS, MAX_PAUSE, WEIGHTED_RATE
 from tests.harness.simulation.blobs import SimulatedData
-from tests.harness.simulation.faults import KINDS, NOT_FINITE, Fault
+from tests.harness.simulation.faults import KINDS, LOST_STATE, NOT_FINITE, Fault
 from tests.harness.simulation.neighbors import Neighbor, draw_neighbors
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
 from tests.harness.simulation.rows import describe_rows, draw_limits, draw_rows
@@ -486,7 +486,10 @@ def _draw_faults(rng: Random, members: int, timeout: float) -> list[Fault]:
         if faults and rng.random() < CORRELATION:
             at = faults[-1].at + rng.uniform(0.0, MAX_CORRELATED_GAP)
         seconds = rng.choice((0.1, 0.5, 2.0)) * timeout * rng.uniform(0.5, 1.0)
-        faults.append(Fault(rng.choice(WEIGHTED_KINDS), at, seconds, *_two_of(rng, names)))
+        kind = rng.choice(WEIGHTED_KINDS)
+        if kind == "old map" and Random(seconds).random() < 0.5:
+            kind = LOST_STATE
+        faults.append(Fault(kind, at, seconds, *_two_of(rng, names)))
     return faults
 
 

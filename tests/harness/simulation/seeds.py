@@ -23,6 +23,7 @@ def run_seeds(
     slow_network: bool = False,
     faulty_disk: bool = False,
     scripts: bool = False,
+    lost_state: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     run = partial(
@@ -34,6 +35,7 @@ def run_seeds(
         slow_network=slow_network,
         faulty_disk=faulty_disk,
         scripts=scripts,
+        lost_state=lost_state,
     )
     if jobs == 1:
         yield from map(run, seeds)

@@ -81,7 +81,8 @@ async def test_a_sparse_table_continues_exactly_on_another_number_of_shards(
         (done,) = (number for number, rows in versions.items() if np.array_equal(rows, restored))
         await push(table, done, 16, steps=steps)
         assert np.array_equal(await table.pull(IDS), expected)
-        await asyncio.gather(*(shard.save_tables() for shard in cluster.shards))  # as in a shutdown
+        drains = filter(None, (shard._drain for shard in cluster.shards))
+        await asyncio.gather(*(drain.save_tables() for drain in drains))  # as in a shutdown
     async with durable(tmp_path, 1) as (_, client):
         assert np.array_equal(await (await client.open_sparse_table("t")).pull(IDS), expected)
 

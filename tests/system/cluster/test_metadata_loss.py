@@ -11,11 +11,12 @@ import numpy as np
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
+from paramserver.cluster.coordination.node_data import encode
 from paramserver.cluster.coordination.store.interface import ANY, Delete
 from paramserver.cluster.coordination.store.session import CoordinationStore
+from paramserver.cluster.history import initial_map, new_id
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
@@ -99,34 +100,32 @@ async def test_new_leader_recovers_the_map_before_writing_one() -> None:
             assert (await first.pull() == 2).all()
 
 
-async def test_member_with_a_newer_map_revision_follows_a_restarted_coordinator() -> None:
-    config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
-    engine = partial(open_optimizer_device, "numpy")
-    host = Peer(config, new_identity("host"), SECRET, shard=True, open_optimizer_device=engine)
-    async with host.running():
-        member = Peer(
-            config,
-            new_identity("member"),
-            SECRET,
-            shard=True,
-            join=host.address,
-            open_optimizer_device=engine,
-        )
-        # Simulate the coordinator's clock going backward across a restart.
-        later = host.view.map.revision + 3_600_000
-        member.view.update(ClusterMap(revision=later))
-        async with (
-            member.running(),
-            open_client(
-                Client, [host.address], cluster="local", secret=SECRET, timeout=8.0
-            ) as client,
-        ):
-            await until(lambda: host.view.map.revision >= later)
-            table = await client.create_table(
-                "t", np.zeros(10_000, np.float32), min_slice_bytes=MIN_SLICE_BYTES
+async def test_shard_keeps_its_table_while_the_coordinator_has_another_cluster(
+    zookeeper_address: str | None,
+) -> None:
+    async with (
+        cluster(shards=1, zookeeper=zookeeper_address) as running,
+        raw_store(running.host) as store,
+    ):
+        (shard,) = running.peers
+        async with open_client(
+            Client, [shard.address], cluster="local", secret=SECRET, timeout=30.0
+        ) as client:
+            table = await client.create_table("t", TWO)
+            other = initial_map(new_id()).revised(founded=True)
+            await store.set(f"{BASE}/map", encode({"request": "", "value": other.dump()}), ANY)
+            watcher = Peer(
+                running.host.config, new_identity("new"), SECRET, join=shard.join, candidate=False
             )
-            await until(lambda: "t" in member.view.map.tables)
-            assert (await table.pull() == 0).all()
+            async with watcher.running():
+                members = watcher.coordinator.members
+                await until(lambda: shard.me in [peer.id for peer in members.refused])
+                assert shard.me.name not in members.current
+                assert [shard.me.name] in [one["peers"] for one in watcher.health.problems()]
+                assert (await table.pull() == 2).all()
+            await wipe(store)
+            await client.create_table("u", TWO)
+            assert set(await client.tables()) == {"t", "u"}
 
 
 async def test_tables_survive_a_restart_of_the_coordinator_host() -> None:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import NoReturn, TypeVar, cast
 
@@ -58,6 +58,8 @@ log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
+Gate = Callable[[StoreLink, Caller, float], Awaitable[None]]
+
 CLOSE_TIMEOUT = 1.0
 """Seconds to wait for the reply to `CloseSession`."""
 
@@ -72,6 +74,10 @@ class SessionKeeper:
         session: The session state to update.
         fire: Called with the path and kind of each watch that fired.
         attached: Called after each connect, with True if the session is new.
+
+    Attributes:
+        gate: If set, each new session is first passed to this function, with its link and its timeout.
+            The session is used only once the function returns.
     """
 
     dial: Dial
@@ -82,6 +88,7 @@ class SessionKeeper:
     attached: Callable[[bool], None]
 
     def __post_init__(self) -> None:
+        self.gate: Gate | None = None
         self._link: StoreLink | None = None
         self._broken: asyncio.Future[None] | None = None
         self._caller = Caller(0, 0)
@@ -151,6 +158,16 @@ class SessionKeeper:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
+    async def end_session(self) -> None:
+        """Give up the current session and its ephemeral znodes, and open a new one."""
+        link = self._link
+        if link is not None:
+            with contextlib.suppress(ParamserverError):  # the session then times out
+                await link.request(CloseSession(caller=self._caller), timeout=CLOSE_TIMEOUT)
+            self._fail_link(link, SessionExpired("this peer has ended its session"))
+        else:
+            self._expire()
+
     def _closed(self) -> bool:
         return self.session.state is SessionState.CLOSED
 
@@ -197,13 +214,16 @@ class SessionKeeper:
         opened: SessionOpened | None = None
         sent = session.clock()
         try:
-            opened = await link.request(
+            reply = await link.request(
                 OpenSession(
                     session=0 if session.state is SessionState.EXPIRED else session.id,
                     timeout=session.timeout,
                 ),
                 timeout=max(deadline - sent, 0.001),
             )
+            if reply.session != session.id and self.gate is not None:
+                await self.gate(link, Caller(reply.session, reply.attachment), reply.timeout)
+            opened = reply
         except SessionExpired:
             self._expire()
             raise

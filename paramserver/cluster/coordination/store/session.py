@@ -35,7 +35,7 @@ from paramserver.cluster.coordination.store.messages import (
     SyncTree,
     Transact,
 )
-from paramserver.cluster.coordination.store.reconnect import SessionKeeper
+from paramserver.cluster.coordination.store.reconnect import Gate, SessionKeeper
 from paramserver.cluster.coordination.store.watches import StoreWatches
 from paramserver.rpc import RequestMessage
 
@@ -90,6 +90,14 @@ class CoordinationStore:
         if self.session.state is not SessionState.CLOSED:
             await self._keeper.close()
             await self._watches.close()
+
+    def set_gate(self, gate: Gate) -> None:
+        """Pass each later session through ``gate`` before it is used; see `SessionKeeper`."""
+        self._keeper.gate = gate
+
+    async def end_session(self) -> None:
+        """Give up the current session and its ephemeral znodes, and open a new one."""
+        await self._keeper.end_session()
 
     # Nodes
 

@@ -4,6 +4,7 @@ import { byId, child, show, table, trim, write } from "/static/dom.js";
 import { DASH, count, duration, entries, isNumber, list, map, statusUrl, text } from "/static/text.js";
 
 const KIND_LABELS = {
+  peer_refused: "Peer refused",
   coordinator_disconnected: "No coordinator",
   invalid_document: "Invalid document",
   no_leader: "No leader",

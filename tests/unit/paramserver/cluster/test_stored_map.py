@@ -27,7 +27,7 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
         peer = await cluster.peer("a")
         assert await peer.leads()
         records, view = peer.coordinator.records, MapView()
-        stored = StoredMap(records, view)
+        stored = StoredMap(records, view, SHARDS[0].id)
 
         async def after(value: Any) -> str:
             """Store a value, adopt it if it is a newer map, and return the reported problem."""
@@ -51,7 +51,7 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
             assert "delete it: the leader will then restore the last valid map" in fault
         second = FIRST.without_run("r")
         assert await after(second.dump()) == ""
-        assert "rolled back to map 1: map 2 remains in effect" in await after(FIRST.dump())
+        assert "rolled back: map 2 remains in effect" in await after(FIRST.dump())
         assert stored.read_if_newer(None) is None
         assert "was it wiped?" in peer.coordinator.faults["/test/1/map"]
         assert view.map == second

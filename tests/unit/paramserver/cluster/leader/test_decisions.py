@@ -215,7 +215,6 @@ def test_lost_run_is_flagged_until_it_is_resubmitted_withdrawn_or_abandoned() ->
     here = present(a="shard worker", b="worker")
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     wiped = LeaderView(here, cluster_map, {}, map_lost=True)
-    assert decide(replace(wiped, quiesced=False)).map is None, "a member may know a newer map"
     flagged = decide(wiped).map
     assert flagged is not None
     assert (flagged.revision, flagged.runs["r"].config_lost) == (cluster_map.revision + 1, True)
@@ -289,9 +288,9 @@ def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
 
 def test_table_beyond_the_map_size_limit_is_rejected() -> None:
     here, spec = present(a="shard"), TableSpec(size=3)
-    one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 250)
-    with pytest.raises(Rejected, match=r"the limit is 250; `paramserver tables` lists"):
-        add_table(LeaderView(here, one, {}), "u", spec, 250)
+    one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 400)
+    with pytest.raises(Rejected, match=r"the limit is 400; `paramserver tables` lists"):
+        add_table(LeaderView(here, one, {}), "u", spec, 400)
 
 
 def test_drop_table_checks_the_attempt_and_protects_the_active_run() -> None:

@@ -1,0 +1,135 @@
+"""Records in ``cluster.storage`` which cluster uses it, and which shards hold its tables in memory.
+
+A coordinator that has lost its state finds the tables' checkpoints, but cannot tell from them whether
+the cluster has restarted, or whether its shards live on and have acknowledged newer pushes. A restore
+would hide those pushes, and fence the shards that could save them. So each shard with replicas keeps a
+record in ``shards/``. A restarted cluster restores its tables and detached runs only once these shards
+have rejoined it or are gone.
+
+A shard without a coordinator renews its record periodically. That proves that it is alive to a leader
+that cannot talk to it, as when the two have different secrets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+import xxhash
+from pydantic import TypeAdapter, ValidationError
+
+from paramserver.base import HOLDER_RENEWAL_FRACTION, POLL_INTERVAL, PeerId
+from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.messages import Holder
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.storage.identity import add_cluster_id
+from paramserver.cluster import ClusterMap, MapView, Member
+from paramserver.errors import ParamserverError
+
+log = logging.getLogger(__name__)
+
+ROOT = "shards"
+MAX_RECORD_BYTES = 1 << 20
+_RECORD = TypeAdapter(Holder)
+
+
+def list_holders(storage: Directory) -> list[Holder]:
+    """Return the records of all shards. A damaged record is skipped; a live shard will renew it."""
+    holders = []
+    for key in sorted(storage.list(ROOT)):
+        with contextlib.suppress(ValidationError):
+            holders.append(_RECORD.validate_json(storage.read(key, MAX_RECORD_BYTES) or b""))
+    return holders
+
+
+def _key(shard: PeerId) -> str:
+    return f"{ROOT}/{xxhash.xxh3_64_hexdigest(repr(shard).encode())}.json"
+
+
+def _delete_all_but(storage: Directory, shards: Collection[PeerId]) -> None:
+    storage.delete(sorted(storage.list(ROOT).keys() - {*map(_key, shards)}))
+
+
+@dataclass(eq=False, repr=False)
+class HolderRecord:
+    """Keeps this shard's record up to date while `run` is running.
+
+    Args:
+        me: This peer.
+        view: The cluster map.
+        calls: Access to the storage.
+        is_cut_off: Returns True while this peer has no session with its cluster's coordinator.
+        recovery_timeout: Seconds after which a leader gives up on a record that does not change.
+    """
+
+    me: PeerId
+    view: MapView
+    calls: StorageCalls
+    is_cut_off: Callable[[], bool]
+    recovery_timeout: float
+
+    def __post_init__(self) -> None:
+        self._written: Holder | None = None
+        self._others: set[PeerId] = set()
+        self._renew_at = 0.0
+        self._released = False
+        self._lock = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Write the record when this shard's tables change or a renewal is due, until canceled."""
+        while True:
+            cluster_map = self.view.map
+            try:
+                async with self._lock:
+                    if not self._released:
+                        await self._update(cluster_map)
+            except ParamserverError as error:
+                log.debug("cannot update this shard's record in the storage: %s", error)
+            await self.view.changes.until(lambda: self.view.map is not cluster_map, POLL_INTERVAL)  # noqa: B023
+
+    async def _update(self, cluster_map: ClusterMap) -> None:
+        folders = {
+            one: dict[str, None]() for chain in cluster_map.chains for one in chain.all_members
+        }
+        for name, entry in cluster_map.tables.items():
+            if entry.storage is not None and entry.storage.identity == self.calls.storage.identity:
+                for chain in cluster_map.chains_of(name):
+                    for member in chain.all_members:
+                        folders[member][entry.storage.folder] = None
+        if own := next((member for member in folders if member.id == self.me), None):
+            await self._write(own, [*folders[own]], cluster_map.cluster_id)
+        elif self._written is not None:
+            await self._delete()
+        # Once the map has all stored tables, it names every shard whose record still matters.
+        shards = {member.id for member in folders}
+        if cluster_map.restored == self.calls.storage.identity and shards != self._others:
+            await self.calls.run(_delete_all_but, self.calls.storage, shards)
+            self._others = shards
+
+    async def _write(self, me: Member, folders: list[str], cluster_id: str | None) -> None:
+        now, storage, last = asyncio.get_running_loop().time(), self.calls.storage, self._written
+        is_due = now >= self._renew_at and (self.view.lost or self.is_cut_off())
+        if last is not None and last.folders == folders and not is_due:
+            return
+        if last is None and cluster_id is not None:
+            await self.calls.run(add_cluster_id, storage, cluster_id)
+        record = Holder(*me.id, me.address, folders, last.renewals + 1 if last else 0)
+        await self.calls.run(storage.write, _key(self.me), json.dumps(record).encode())
+        self._written = record
+        self._renew_at = now + HOLDER_RENEWAL_FRACTION * self.recovery_timeout
+
+    async def _delete(self) -> None:
+        await self.calls.run(self.calls.storage.delete, [_key(self.me)])
+        self._written = None
+
+    async def release(self) -> None:
+        """Delete the record for good, because this shard is about to exit."""
+        self._released = True
+        with contextlib.suppress(ParamserverError):  # a leader then sees that this shard is gone
+            async with self._lock:
+                if self._written is not None:
+                    await self._delete()

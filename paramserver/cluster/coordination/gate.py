@@ -1,0 +1,95 @@
+"""Keeps a peer away from a coordinator whose cluster it must not be a member of.
+
+The gate is passed before a new session is used. To all components of a refused peer, the coordinator is
+therefore simply unreachable: the peer goes on serving with its last map, and neither reads nor writes
+the other cluster's members, election and runs. Its only trace there is a notice among the members, from
+which that cluster's health names it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from paramserver.base import KEEPALIVE_FRACTION, POLL_INTERVAL
+from paramserver.cluster.coordination.documents import Document, Documents
+from paramserver.cluster.coordination.layout import Layout
+from paramserver.cluster.coordination.members import Members
+from paramserver.cluster.coordination.node_data import encode
+from paramserver.cluster.coordination.store.interface import Create, StoreLink
+from paramserver.cluster.coordination.store.messages import (
+    Caller,
+    CloseSession,
+    GetNode,
+    Transact,
+)
+from paramserver.errors import (
+    AuthenticationFailed,
+    Forbidden,
+    NodeExists,
+    NoNode,
+    Unavailable,
+)
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False, repr=False)
+class SessionGate:
+    """Checks the coordinator's cluster map at the start of each new session.
+
+    Attributes:
+        layout: The cluster's znode paths.
+        documents: Decodes the map.
+        members: Has this peer's registration.
+        judge: Returns why this peer must stay out of the cluster that has a given map, or None.
+        refusal: The reason for which this peer is refused, or None.
+    """
+
+    layout: Layout
+    documents: Documents
+    members: Members
+    judge: Callable[[Document | None], str | None] = lambda _: None
+    refusal: str | None = None
+
+    async def __call__(self, link: StoreLink, caller: Caller, timeout: float) -> None:
+        """Return at once if this peer may use the session; otherwise hold it for the peer's notice.
+
+        Args:
+            link: The connection to the store.
+            caller: The new session.
+            timeout: The session's timeout in seconds.
+
+        Raises:
+            Unavailable: The peer was refused, but is no longer, and needs a session without the notice.
+            ParamserverError: The connection or the session was lost.
+        """
+        if (reason := await self._check(link, caller, timeout)) is None:
+            return
+        while await self._check(link, caller, timeout) == reason:
+            await self._leave_notice(link, caller, timeout, reason)
+            await asyncio.sleep(min(POLL_INTERVAL, KEEPALIVE_FRACTION * timeout))
+        await link.request(CloseSession(caller=caller), timeout=timeout)
+        raise Unavailable("the coordinator's cluster map has changed")
+
+    async def _check(self, link: StoreLink, caller: Caller, timeout: float) -> str | None:
+        document = None
+        # An unreadable map is reported by those who follow it.
+        with contextlib.suppress(NoNode, Forbidden, AuthenticationFailed):
+            node = await link.request(GetNode(caller=caller, path=self.layout.map), timeout=timeout)
+            document = self.documents.decode(node.data, node.stat)
+        self.refusal = self.judge(document)
+        return self.refusal
+
+    async def _leave_notice(
+        self, link: StoreLink, caller: Caller, timeout: float, reason: str
+    ) -> None:
+        """Create this peer's notice unless it exists. A member may have the same name as this peer."""
+        if (own := self.members.own_info) is not None:
+            data = encode(replace(own, refusal=reason).dump())
+            create = Create(self.layout.member(f"refused-{caller.session:x}"), data, ephemeral=True)
+            with contextlib.suppress(NodeExists, NoNode, Forbidden):
+                await link.request(Transact(caller=caller, ops=[create]), timeout=timeout)

@@ -1,0 +1,187 @@
+"""The history of the cluster map: which maps descend from which, and how diverged ones merge. No I/O.
+
+A coordinator can lose the map or go back to an older one, and its leader may then write new maps long
+before the shards with the real one return. Revision numbers cannot order such maps, and neither can
+the time of day. So each map carries a version vector (Parker et al. 1983). A leader writes its maps on
+a timeline with a random ID, and a map lists the last revision of each timeline that it descends from.
+Each table also records the version of the map in which its chains last changed.
+
+The invariant is that a peer follows only a map that has seen the last change to each table of which
+the peer is a replica. If such a map lacks the table, or puts it elsewhere, then the peer's own cluster
+has dropped or moved it. If a map has not seen that change, its silence means nothing. This is the rule
+of an observed-remove set without tombstones (Bieniusa et al. 2012).
+
+For example, shards A and B hold table t, which was created in revision 7 of timeline e. The coordinator
+restarts while they are cut off, and a client creates table u on the new timeline f. The new map does
+not descend from revision 7 of e, so A and B keep their map when they return. The leader merges both
+maps into one with t and u, which descends from both, and A and B follow that. Had the client created
+another t instead, the maps would conflict. A and B then stay out of the cluster with their t, the
+cluster keeps its own, and an operator decides.
+"""
+
+from __future__ import annotations
+
+import secrets
+
+from paramserver.base import PeerId, join_first
+from paramserver.cluster.map import MAX_ENDED_RUNS, Block, ClusterMap, TableEntry
+from paramserver.cluster.messages import MapVersion
+
+MAX_TIMELINES = 64
+"""The number of earlier timelines that a map remembers, besides those in which a table last changed.
+
+A peer that has missed more timelines is treated like one of a diverged history, so it loses nothing.
+"""
+REVISION_BYTES = 5
+MAX_LISTED = 3
+
+
+def new_id() -> str:
+    """Return a random ID for a cluster or a timeline."""
+    return secrets.token_hex(8)
+
+
+def initial_map(cluster_id: str | None = None) -> ClusterMap:
+    """Return an empty map without ancestors, for a new cluster or the restarted one ``cluster_id``.
+
+    The revision is random, like TCP's initial sequence number. Chain versions and the attempts of
+    tables derive from it, so a shard never takes a request of another history for one of its own.
+    """
+    revision = (1 << 8 * REVISION_BYTES) + int(secrets.token_hex(REVISION_BYTES), 16)
+    return ClusterMap(cluster_id=cluster_id, timeline=new_id(), revision=revision)
+
+
+def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
+    """Return the map ``changed``, derived from ``base``, as a leader writes it on ``timeline``.
+
+    The first table founds the cluster, which fixes its ID.
+    """
+    tables = {
+        name: entry.model_copy(update={"timeline": timeline})
+        if last_change(changed, name).revision > base.revision
+        else entry
+        for name, entry in changed.tables.items()
+    }
+    history = base.history if timeline == base.timeline else _ancestors([base], tables)
+    update: dict[str, object] = {"timeline": timeline, "history": history, "tables": tables}
+    if tables or changed.founded:
+        update |= {"founded": True, "cluster_id": changed.cluster_id or new_id()}
+    return changed.model_copy(update=update)
+
+
+def _ancestors(parents: list[ClusterMap], tables: dict[str, TableEntry]) -> dict[str, int]:
+    """Return the history of a map with these parents and tables, with the oldest timelines first."""
+    history: dict[str, int] = {}
+    earlier = [version for parent in parents for version in parent.history.items()]
+    for timeline, revision in (
+        *earlier,
+        *(parent.version for parent in parents if parent.revision),
+    ):
+        history[timeline] = max(history.pop(timeline, 0), revision)
+    kept = {*[*history][-MAX_TIMELINES:], *(entry.timeline for entry in tables.values())}
+    return {timeline: revision for timeline, revision in history.items() if timeline in kept}
+
+
+def last_change(cluster_map: ClusterMap, table: str) -> MapVersion:
+    """Return the version of the map in which a table's chains, or its run's scheduler, last changed."""
+    entry, run = cluster_map.tables[table], cluster_map.run_of(table)
+    return MapVersion(entry.timeline, max(entry.chain_version, run.chain_version if run else 0))
+
+
+def _unseen(cluster_map: ClusterMap, other: ClusterMap) -> list[str]:
+    """Return the tables of ``cluster_map`` whose last change the map ``other`` has not seen."""
+    return [
+        name for name in cluster_map.tables if not other.has_seen(last_change(cluster_map, name))
+    ]
+
+
+def conflicts(one: ClusterMap, other: ClusterMap) -> list[str]:
+    """Return the tables that both maps have created or changed without knowing of each other."""
+    if one.has_seen(other.version) or other.has_seen(one.version):
+        return []
+    return sorted({*_unseen(one, other)} & {*_unseen(other, one)})
+
+
+def is_foreign(held: ClusterMap, stored: ClusterMap) -> bool:
+    """Return True if a peer's map ``held`` belongs to another cluster than the map ``stored``."""
+    return held.founded and stored.cluster_id not in (None, held.cluster_id)
+
+
+def needs_merge(held: ClusterMap, stored: ClusterMap) -> bool:
+    """Return True if a peer's map ``held`` has changes that can and must be added to ``stored``."""
+    if stored.has_seen(held.version) or is_foreign(held, stored) or conflicts(held, stored):
+        return False
+    return held.founded or held.has_seen(stored.version)
+
+
+def refusal(held: ClusterMap, stored: ClusterMap, me: PeerId) -> str | None:
+    """Return why the peer ``me``, which has the map ``held``, must stay out of ``stored``'s cluster.
+
+    The result is None if the peer may be a member. It then waits for the leader if its map
+    `needs_merge`, and otherwise follows ``stored``.
+    """
+    if is_foreign(held, stored):
+        return (
+            f"it belongs to cluster {held.cluster_id}, and its coordinator to cluster "
+            f"{stored.cluster_id}"
+        )
+    if not (tables := conflicts(held, stored)):
+        return None
+    unseen = _unseen(held, stored)
+    chains = [chain for name in unseen for chain in held.chains_of(name)]
+    chains += [held.scheduler_chain(n) for n, run in held.runs.items() if run.tables[0] in unseen]
+    if all(member.id != me for chain in chains for member in chain.all_members):
+        return None
+    return f"it and the cluster have diverged copies of table {join_first(tables, MAX_LISTED)}"
+
+
+def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> ClusterMap:
+    """Return a map that descends from both maps, and has the later state of each table and run.
+
+    The maps must have no `conflicts`. The result has no ``restored``, because both may lack tables that
+    only ``cluster.storage`` knows of. It is ``recovering`` unless ``held`` is known to be the latest
+    map of its history, as ``is_latest`` says.
+    """
+    theirs = [*held.tables] if held.has_seen(stored.version) else _unseen(held, stored)
+    ours = [] if held.has_seen(stored.version) else _unseen(stored, held)
+    ours += [name for name in stored.tables if name in held.tables]  # not dropped by either
+    members = [*dict.fromkeys((*held.members, *stored.members))]
+    tables, runs = {}, {}
+    for source, names in ((held, theirs), (stored, ours)):
+        index = [members.index(member) for member in source.members]
+        for name, entry in source.tables.items():
+            if name not in names or name in tables:
+                continue
+            blocks = tuple(_renumbered(block, index) for block in entry.blocks)
+            fields = {key: getattr(entry, key) for key in TableEntry.model_fields}
+            tables[name] = TableEntry(**fields | {"blocks": blocks})  # a copy would keep its caches
+            if (run := source.run_of(name)) is not None:
+                block = _renumbered(Block(0, run.chain, run.chain_version, run.joining), index)
+                runs[run.name] = run.model_copy(
+                    update={"chain": block.chain, "joining": block.joining}
+                )
+    ended = dict(held.ended)
+    ended |= {name: max(attempt, ended.get(name, attempt)) for name, attempt in stored.ended}
+    queue = {run.name: run for run in (*held.queue, *stored.queue) if run.name not in runs}
+    return ClusterMap(
+        cluster_id=held.cluster_id or stored.cluster_id,
+        founded=held.founded or stored.founded,
+        recovering=stored.recovering or held.recovering or (bool(theirs) and not is_latest),
+        timeline=new_id(),
+        revision=max(stored.revision, held.revision) + 1,
+        history=_ancestors([stored, held], tables),
+        members=tuple(members),
+        tables=tables,
+        runs=runs,
+        queue=tuple(queue.values()),
+        ended=tuple(ended.items())[-MAX_ENDED_RUNS:],
+    )
+
+
+def _renumbered(block: Block, index: list[int]) -> Block:
+    """Return a block in which each member's index ``i`` is replaced with ``index[i]``."""
+    return block._replace(
+        chain=tuple(index[i] for i in block.chain),
+        joining=index[block.joining] if block.joining is not None else None,
+        target=tuple(index[i] for i in block.target),
+    )

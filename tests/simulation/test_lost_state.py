@@ -1,0 +1,284 @@
+"""A coordinator that loses its state never replaces that of live shards, nor takes another's."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+
+import numpy as np
+import pytest
+
+from paramserver.client.table import TableClient
+from paramserver.cluster.history import initial_map
+from paramserver.errors import RolledBack, UnknownTable, WrongCluster
+from tests.harness.simulation.cluster import Member
+from tests.harness.simulation.durability import MemoryDirectory
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.lost_state import (
+    OTHER_VALUE,
+    RECOVERY_TIMEOUT,
+    SETTLE,
+    SIZE,
+    LostStateScenario,
+    World,
+    address_of,
+)
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.runner import simulate, unwind
+from tests.harness.simulation.trace import Trace
+
+CI_SEEDS = 16
+LATE = 3 * RECOVERY_TIMEOUT
+Cuts = dict[Member, list[tuple[str, str]]]
+
+
+def failures_of(seeds: range) -> str:
+    results = (simulate(seed, lost_state=True) for seed in seeds)
+    return "\n".join(
+        f"scripts/simulate --lost-state --seed {result.seed}: {result.failure}"
+        for result in results
+        if result.failure is not None
+    )
+
+
+@pytest.mark.system
+def test_no_push_is_lost_in_random_restarts() -> None:
+    assert failures_of(range(CI_SEEDS)) == ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(CI_SEEDS, 1000, 100))
+def test_no_push_is_lost_in_many_more_seeds(first: int) -> None:
+    assert failures_of(range(first, first + 100)) == ""
+
+
+def play(
+    script: Callable[[World, TableClient], Awaitable[None]], scenario: LostStateScenario
+) -> None:
+    """Run a script on a cluster that has the table "t", whose weights are 1 after one push."""
+    loop = SimulatedLoop(1)
+    random.seed(1)
+    world = World(Fabric(loop, Trace()), scenario)
+
+    async def run() -> None:
+        await world.start()
+        table = await world.create(world.connect("client"), "t", 0.0)
+        await asyncio.sleep(1)
+        await push(table)
+        await script(world, table)
+
+    try:
+        loop.run_until_complete(asyncio.wait_for(run(), 600))
+    finally:
+        unwind(loop)
+        loop.close()
+    assert not loop.violations
+
+
+async def push(table: TableClient) -> None:
+    await table.push(np.full(SIZE, -1.0, np.float32))
+
+
+async def restart_alone(world: World) -> Cuts:
+    """Restart the coordinator with a new shard, where no old shard can reach them."""
+    new = [member.name for member in world.cluster.members if member not in world.shards]
+    cuts = {member: world.cut(member.name, ["host", *new]) for member in world.shards}
+    world.cluster.host.crash(silently=False)
+    await asyncio.sleep(0.5)
+    await world.start_host()
+    world.add_shard()
+    return cuts
+
+
+async def reconnect(world: World, cuts: Cuts) -> None:
+    for cut in cuts.values():
+        world.heal(cut)
+    await asyncio.sleep(SETTLE)
+
+
+async def restart_all(world: World, *, silently: bool = False) -> None:
+    for member in (world.cluster.host, *world.shards):
+        member.crash(silently=silently and member is not world.cluster.host)
+    await asyncio.sleep(0.5)
+    await world.start_host()
+    world.add_shard()
+
+
+@pytest.mark.parametrize("disk", [True, False])
+@pytest.mark.parametrize("durable", [True, False])
+def test_late_shards_keep_their_table(durable: bool, disk: bool) -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cluster_id, cuts = world.map.cluster_id, await restart_alone(world)
+        await asyncio.sleep(LATE)
+        await push(table)
+        if durable:
+            assert "may still hold newer pushes" in world.problems()["restore_failed"][0]
+        await reconnect(world, cuts)
+        assert await world.read("t") == {2.0}
+        assert world.map.cluster_id == cluster_id
+        assert not world.problems()
+
+    play(script, LostStateScenario(durable=durable, disk=disk, replicas=2))
+
+
+def test_late_last_replica_is_not_replaced_by_a_checkpoint() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        await table.checkpoint()
+        cuts = await restart_alone(world)
+        world.heal(cuts[world.shards[0]])
+        await asyncio.sleep(LATE)
+        await push(table)
+        await reconnect(world, cuts)
+        assert await world.read("t") == {2.0}
+
+    play(script, LostStateScenario(durable=True, replicas=1))
+
+
+def test_tables_of_both_histories_are_merged() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cuts = await restart_alone(world)
+        await world.create(world.connect("new client"), "u", 5.0)
+        await push(table)
+        await reconnect(world, cuts)
+        assert (await world.read("t"), await world.read("u")) == ({2.0}, {5.0})
+        assert not world.problems()
+
+    play(script, LostStateScenario())
+
+
+@pytest.mark.parametrize(("disk", "reason"), [(True, "copies of table t"), (False, "belongs to")])
+def test_both_histories_keep_their_version_of_a_table(disk: bool, reason: str) -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cuts = await restart_alone(world)
+        await world.create(world.connect("new client"), "t", 5.0)
+        await reconnect(world, cuts)
+        await push(table)
+        first, second = cuts
+        assert await world.read("t") == {5.0}
+        assert await world.read("t", address_of(first)) == {2.0}
+        problems = world.problems()["peer_refused"]
+        assert [reason in text for text in problems] == [True, True]
+        assert first.peer is not None
+        assert first.peer.health.problems()[0]["message"] in problems
+        for member in (first, second):  # as the message advises
+            member.crash(silently=False)
+            member.start()
+        await asyncio.sleep(SETTLE)
+        assert await world.read("t") == {5.0}
+        assert not world.problems()
+
+    play(script, LostStateScenario(disk=disk))
+
+
+def test_refused_shards_return_once_the_other_version_is_dropped() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cuts, client = await restart_alone(world), world.connect("new client")
+        await world.create(client, "t", 5.0)
+        await reconnect(world, cuts)
+        await client.drop_table("t")
+        await asyncio.sleep(SETTLE)
+        assert await world.read("t") == {1.0}
+        assert not world.problems()
+
+    play(script, LostStateScenario())
+
+
+def test_replica_with_an_old_map_is_not_promoted_although_it_returns_first() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        stale, current = world.shards
+        cut = world.cut(stale.name, ["host", current.name])
+        await asyncio.sleep(SETTLE)
+        await push(table)
+        cuts = await restart_alone(world)
+        world.heal([*cut, *cuts[stale]])
+        await asyncio.sleep(RECOVERY_TIMEOUT - 2)
+        await reconnect(world, cuts)
+        assert await world.read("t") == {2.0}
+        assert not world.problems()
+
+    play(script, LostStateScenario())
+
+
+def test_table_that_was_dropped_in_a_shards_absence_does_not_come_back() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        absent, present = world.shards
+        cut = world.cut(absent.name, ["host", present.name])
+        await asyncio.sleep(SETTLE)
+        await world.connect("operator").drop_table("t")
+        await asyncio.sleep(1)
+        cuts = await restart_alone(world)
+        world.heal(cuts[present])
+        await asyncio.sleep(SETTLE)
+        await reconnect(world, {**cuts, absent: [*cut, *cuts[absent]]})
+        assert absent.peer is not None
+        assert (world.map.tables, absent.peer.store.tables) == ({}, {})
+
+    play(script, LostStateScenario())
+
+
+def test_stray_shard_is_refused_even_by_a_coordinator_that_has_just_restarted() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        other = await world.add_stray()
+        (stray,) = other.shards
+        cuts = await restart_alone(world)
+        world.heal(cuts[world.shards[0]])  # the stray shard has the same name
+        await reconnect(world, cuts)
+        assert await world.read("t") == {1.0}
+        assert await world.read("t", address_of(stray)) == {OTHER_VALUE}
+        (problem,) = world.problems()["peer_refused"]
+        assert f"{stray.name} at {address_of(stray)} is refused" in problem
+        assert f"its coordinator to cluster {world.map.cluster_id}" in problem
+
+    play(script, LostStateScenario())
+
+
+def test_client_does_not_follow_its_address_to_another_cluster() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        client = world.connect("old client")
+        await client.tables()
+        world.cluster.state = MemoryDirectory()
+        await restart_all(world)
+        await world.create(world.connect("new client"), "t", 5.0)
+        with pytest.raises(WrongCluster):
+            await client.open_table("t")
+        with pytest.raises(WrongCluster):
+            await world.create(client, "u", 0.0)
+
+    play(script, LostStateScenario())
+
+
+@pytest.mark.parametrize("shift", [-1000, 0, 1000])
+@pytest.mark.parametrize("durable", [True, False])
+def test_client_outlives_an_ordinary_restart_whatever_the_new_revision(
+    durable: bool, shift: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def script(world: World, table: TableClient) -> None:
+        client = world.connect("old client")
+        if durable:
+            await table.checkpoint()
+        await client.tables()
+        new = {"revision": world.map.revision + shift}
+        monkeypatch.setattr(
+            "paramserver.peer.peer.initial_map", lambda one: initial_map(one).model_copy(update=new)
+        )
+        await restart_all(world)
+        assert set(await (await world.create(client, "t", 5.0)).pull()) == {1.0 if durable else 5.0}
+        with pytest.raises(RolledBack if durable else UnknownTable):
+            await table.pull()
+
+    play(script, LostStateScenario(durable=durable))
+
+
+def test_table_is_restored_on_new_machines_once_the_old_ones_stay_silent() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        await table.checkpoint()
+        cluster_id, world.cluster.state = world.map.cluster_id, MemoryDirectory()
+        await restart_all(world, silently=True)
+        assert await world.read("t") == {1.0}
+        assert world.map.cluster_id == cluster_id
+        await asyncio.sleep(1)
+        assert world.cluster.storage is not None
+        assert len(world.cluster.storage.list("shards")) == 1
+
+    play(script, LostStateScenario(durable=True))

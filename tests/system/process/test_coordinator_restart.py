@@ -1,0 +1,86 @@
+"""Live shards keep their tables when the process of the embedded coordinator restarts."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.checkpoint.storage.identity import init_storage
+from tests.harness.process import Running
+from tests.harness.standalone import members, status
+from tests.harness.zookeeper.server import free_ports
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+ONES = np.ones(1000, np.float32)
+
+
+class Site:
+    """Starts the peers of a cluster whose coordinator has a fixed address."""
+
+    def __init__(self, directory: Path, stack: ExitStack, *settings: str) -> None:
+        self._directory, self._stack = directory, stack
+        self._options = [f"--set={setting}" for setting in ("device.select=numpy", *settings)]
+        self.address, self.shard_address = (f"127.0.0.1:{port}" for port in free_ports(2))
+
+    def coordinator(self, *options: str) -> Running:
+        return self._start("--embedded", "--listen", self.address, *options)
+
+    def shard(self, *options: str) -> Running:
+        return self._start("--join", self.address, "--listen", self.shard_address, *options)
+
+    def _start(self, *options: str) -> Running:
+        running = Running("paramserver", "start", *options, *self._options, cwd=self._directory)
+        self._stack.enter_context(running).wait_until(lambda: "listening on" in running.stderr)
+        return running
+
+
+def stop(running: Running, number: signal.Signals) -> None:
+    running.signal(number)
+    assert running.process.wait(60) == -number, running.stderr
+
+
+def test_shard_that_returns_late_keeps_its_table_beside_a_new_one(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        site = Site(tmp_path, stack, "cluster.recovery_timeout=3")
+        first, shard = site.coordinator("--roles", "none"), site.shard()
+        with paramserver.connect_sync(site.address, timeout=60) as client:
+            client.create_table("old", ONES)
+        cluster_id = status(first, "/status")[1]["cluster_id"]
+        shard.signal(signal.SIGSTOP)
+        stop(first, signal.SIGKILL)
+        second = site.coordinator()
+        with paramserver.connect_sync(site.address, timeout=60) as client:
+            client.create_table("new", 2 * ONES)
+            shard.signal(signal.SIGCONT)
+            second.wait_until(lambda: "old" in status(second, "/status")[1]["map"]["tables"])
+            assert [client.open_table(name).pull()[0] for name in ("old", "new")] == [1, 2]
+        assert len(members(second)) == 2
+        assert status(second, "/status")[1]["cluster_id"] == cluster_id
+
+
+def test_secret_that_is_replaced_peer_by_peer_loses_no_push(tmp_path: Path) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    for path, content in ((old, "5a" * 32), (new, "7b" * 32)):
+        path.write_text(content)
+        path.chmod(0o600)
+    init_storage(tmp_path / "storage")
+    with ExitStack() as stack:
+        site = Site(tmp_path, stack, "cluster.storage=storage", "cluster.restore_delay=0")
+        first, shard = site.coordinator(f"--secret-file={old}"), site.shard(f"--secret-file={old}")
+        with paramserver.connect_sync(site.shard_address, secret_file=old, timeout=60) as client:
+            sgd = paramserver.Optimizer(learning_rate=1.0)
+            table = client.create_table("t", 0 * ONES, optimizer=sgd)
+            table.checkpoint()
+            stop(first, signal.SIGTERM)
+            second = site.coordinator(f"--secret-file={new}")
+            second.wait_until(lambda: f"{site.shard_address} had is restored" in second.stderr)
+            table.push(-9 * ONES)
+        stop(shard, signal.SIGTERM)
+        with paramserver.connect_sync(site.address, secret_file=new, timeout=60) as client:
+            assert client.open_table("t").pull()[0] == 9
