@@ -100,13 +100,17 @@ class HolderRecord:
                 for chain in cluster_map.chains_of(name):
                     for member in chain.all_members:
                         folders[member][entry.storage.folder] = None
+        is_restored = cluster_map.restored == self.calls.storage.identity
         if own := next((member for member in folders if member.id == self.me), None):
-            await self._write(own, [*folders[own]], cluster_map.cluster_id)
+            if (
+                is_restored or folders[own] or self._written
+            ):  # or it may be another cluster's storage
+                await self._write(own, [*folders[own]], cluster_map.cluster_id)
         elif self._written is not None:
             await self._delete()
         # Once the map has all stored tables, it names every shard whose record still matters.
         shards = {member.id for member in folders}
-        if cluster_map.restored == self.calls.storage.identity and shards != self._others:
+        if is_restored and shards != self._others:
             await self.calls.run(_delete_all_but, self.calls.storage, shards)
             self._others = shards
 
