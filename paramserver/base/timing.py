@@ -122,9 +122,7 @@ PREDECESSOR_POLL_FRACTION = 0.25
 REJOIN_GRACE = 3.0
 """Seconds beyond the session timeout that peers have to rejoin after a ZooKeeper outage."""
 HOLDER_RENEWAL_FRACTION = 1 / 6
-"""How often a shard without a coordinator renews its record in the storage, as a fraction of the
-recovery timeout.
-"""
+"""How often a shard renews its record in the storage, as a fraction of the recovery timeout."""
 
 # Failure detection
 

@@ -40,7 +40,6 @@ class CheckpointService:
         view: The cluster map.
         leader: Returns the leader's address, or None if it is unknown.
         config: The checkpoint interval and the timeouts.
-        is_cut_off: Returns True while this peer has no session with its cluster's coordinator.
     """
 
     def __init__(
@@ -53,8 +52,6 @@ class CheckpointService:
         view: MapView,
         leader: Callable[[], str | None],
         config: ClusterConfig,
-        *,
-        is_cut_off: Callable[[], bool],
     ) -> None:
         self._me = me
         self._outage: list[Problem] = []
@@ -64,7 +61,7 @@ class CheckpointService:
         self._timeout = timeout = config.timeout
         self._calls = calls = StorageCalls(storage, config.recovery_timeout)
         self._has_storage = storage is not None
-        self._record = HolderRecord(me, view, calls, is_cut_off, config.recovery_timeout)
+        self._record = HolderRecord(me, view, calls, config.recovery_timeout)
         self._relay = FileRelay(timeout)
         self._writer = SliceWriter(store, applier, view, calls, self._relay, timeout=timeout)
         self._loader = SliceLoader(store, applier, view, calls, self._relay, timeout=timeout)

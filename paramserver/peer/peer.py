@@ -211,7 +211,6 @@ class Peer:
                 self.view,
                 self._leader_address,
                 config.cluster,
-                is_cut_off=lambda: self.coordinator.state != "connected",
             )
             self.requests.add(self._checkpoints.handlers)
             self.requests.add(BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout).handlers)

@@ -141,9 +141,9 @@ def test_age_follows_periodic_checkpoints_and_grows_while_the_disk_is_full(
         table = await create(world)
         await table.push(ONES, scale=-10)
         await asyncio.sleep(10)
-        files = dict(world.storage.files)
+        files = world.storage.list("tables")
         await asyncio.sleep(20)
-        assert world.storage.files == files, "an unchanged table is not written again"
+        assert world.storage.list("tables") == files, "an unchanged table is not written again"
         assert age(world) < 8
         assert not problems(world)
         world.storage.full = True

@@ -16,6 +16,7 @@ from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.lost_state import (
+    OTHER_PORT,
     OTHER_VALUE,
     RECOVERY_TIMEOUT,
     SETTLE,
@@ -133,6 +134,22 @@ def test_late_last_replica_is_not_replaced_by_a_checkpoint() -> None:
         assert await world.read("t") == {2.0}
 
     play(script, LostStateScenario(durable=True, replicas=1))
+
+
+def test_second_coordinator_on_the_same_storage_does_not_fence_the_first() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        await table.checkpoint()
+        second = World(world.fabric, LostStateScenario(shards=1), OTHER_PORT)
+        second.cluster.storage = world.cluster.storage
+        for member in second.cluster.members:
+            member.name = f"second-{member.name}"
+        await second.start()
+        await asyncio.sleep(LATE)
+        assert not second.map.tables
+        await push(table)
+        await table.checkpoint()
+
+    play(script, LostStateScenario(durable=True))
 
 
 def test_tables_of_both_histories_are_merged() -> None:

@@ -6,8 +6,8 @@ would hide those pushes, and fence the shards that could save them. So each shar
 record in ``shards/``. A restarted cluster restores its tables and detached runs only once these shards
 have rejoined it or are gone.
 
-A shard without a coordinator renews its record periodically. That proves that it is alive to a leader
-that cannot talk to it, as when the two have different secrets.
+A shard renews its record periodically. That proves that it is alive to a leader that cannot talk to it,
+as when the two have different secrets.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import xxhash
@@ -62,14 +62,12 @@ class HolderRecord:
         me: This peer.
         view: The cluster map.
         calls: Access to the storage.
-        is_cut_off: Returns True while this peer has no session with its cluster's coordinator.
         recovery_timeout: Seconds after which a leader gives up on a record that does not change.
     """
 
     me: PeerId
     view: MapView
     calls: StorageCalls
-    is_cut_off: Callable[[], bool]
     recovery_timeout: float
 
     def __post_init__(self) -> None:
@@ -116,8 +114,7 @@ class HolderRecord:
 
     async def _write(self, me: Member, folders: list[str], cluster_id: str | None) -> None:
         now, storage, last = asyncio.get_running_loop().time(), self.calls.storage, self._written
-        is_due = now >= self._renew_at and (self.view.lost or self.is_cut_off())
-        if last is not None and last.folders == folders and not is_due:
+        if last is not None and last.folders == folders and now < self._renew_at:
             return
         if last is None and cluster_id is not None:
             await self.calls.run(add_cluster_id, storage, cluster_id)
