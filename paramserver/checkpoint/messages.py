@@ -97,6 +97,8 @@ class PinSlices(RequestMessage[PinSlicesReply]):
             sender repeats the request until every slice has reached that version.
         export: True if the slices are pinned for a model file, which needs only their weights. An
             export does not interrupt a checkpoint that is in progress.
+        open_step: For a durable table, a BSP step that only some slices have applied. Those slices
+            also keep, and report, their version from before that step.
     """
 
     table: str
@@ -106,6 +108,7 @@ class PinSlices(RequestMessage[PinSlicesReply]):
     catch_up: Count = 0
     target: Count | None = None
     export: bool = False
+    open_step: Count | None = None
 
 
 @message(230)

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         PinAtWork,
         PinWork,
         SliceSnapshot,
+        can_pin_previous,
         load_snapshot,
     )
     from paramserver.shard.reducer.chunks import check_gathered

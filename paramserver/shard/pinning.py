@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.config import TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.shard.jobs import Job
 from paramserver.shard.loading import restore
@@ -59,6 +60,25 @@ def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     return SliceSnapshot(weights.n, step, tensors, rows)
 
 
+def can_pin_previous(spec: TableSpec) -> bool:
+    """Return True if the slices of a table retain their whole state from before their last update.
+
+    BSP slices retain the weights of the previous step, and the undo log of their rows includes the
+    rows' optimizer state. The optimizer state of dense weights, however, is updated in place.
+    """
+    has_dense_state = spec.size and state_count(spec.optimizer.name)
+    return spec.consistency == "bsp" and not has_dense_state
+
+
+def _pin_previous(slice_: Slice) -> SliceSnapshot:
+    """Return the state from which a slice's last step started; see `can_pin_previous`."""
+    weights = slice_.previous[0]
+    rows = slice_.rows.pin_previous() if slice_.rows is not None else None
+    arrays = weights.array, *slice_.state  # the state has no arrays, or only empty ones
+    tensors = dict(zip(_tensor_names(len(slice_.state)), arrays, strict=True))
+    return SliceSnapshot(weights.n, weights.step, tensors, rows)
+
+
 def load_snapshot(
     table: ShardTable, slice_: Slice, snapshot: SliceSnapshot, rows: RowPartition | None = None
 ) -> None:
@@ -101,20 +121,32 @@ class PinWork(Work):
     checkpoint is taken at 102. If A has meanwhile pinned 101, 102 and 103, it keeps 102 and releases
     the others. If A is still at 101, it pins 102 when that update is published. No push has to wait.
 
+    A slice may never reach that count, because it has refused a push that the others applied. In ASP,
+    the counts then stay apart for good, so a checkpoint must not insist on equal ones; see `lag`. In
+    BSP, the step stays open on that slice, and the checkpoint is taken at the step's start instead;
+    see ``open_step``.
+
     Args:
         table: The table.
         slices: Initialized slices of which this shard is the primary.
         on_change: Called when a later version was pinned.
+        open_step: A BSP step that some other slice has not applied. A slice whose last update was this
+            step also pins its version from before it. The table must satisfy `can_pin_previous`.
 
     Attributes:
-        first: The update count and the step of each slice when the work ran.
+        first: The update count and the step of the oldest pinned version of each slice.
         changes: The number of later versions pinned so far.
     """
 
     def __init__(
-        self, table: ShardTable, slices: Sequence[Slice], on_change: Callable[[], None]
+        self,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        on_change: Callable[[], None],
+        open_step: int | None = None,
     ) -> None:
         super().__init__(table, slices)
+        self._open_step = open_step
         self.slices = slices
         self.first: list[tuple[int, int]] = []
         self.changes = 0
@@ -136,11 +168,13 @@ class PinWork(Work):
         if self._stopped:
             return
         snapshots = [pin_snapshot(slice_) for slice_ in self.slices]
-        self.first = [(snapshot.updates, snapshot.step) for snapshot in snapshots]
         size = sum(array.nbytes for snapshot in snapshots for array in snapshot.tensors.values())
         self._max_versions = min(max(VERSIONS_BYTES // max(size, 1), MIN_VERSIONS), MAX_VERSIONS)
         for slice_, snapshot in zip(self.slices, snapshots, strict=True):
-            self._kept[slice_.index] = [snapshot]
+            kept = self._kept[slice_.index] = [snapshot]
+            if slice_.previous and slice_.previous[0].step == self._open_step:
+                kept.insert(0, _pin_previous(slice_))
+            self.first.append((kept[0].updates, kept[0].step))
             slice_.on_publish.append(self._follow)
 
     def _follow(self, slice_: Slice) -> None:
@@ -176,10 +210,21 @@ class PinWork(Work):
         return [s for s in self.slices if self._kept[s.index][0].updates < self._target]
 
     @property
+    def lag(self) -> int:
+        """The most updates that any slice lacks to reach the count chosen for the checkpoint.
+
+        Suppose that one client pushes, and waits for each push. When some slice reported the chosen
+        count, all pushes but the last had reached every slice. The lag is therefore at most 1 by the
+        time of `choose`. A larger lag shows that pushes overlap, or that the counts are apart. In
+        either case equal counts would not mean the same pushes, so they are not worth waiting for.
+        """
+        assert self._target is not None
+        return max([0, *(self._target - slice_.n for slice_ in self.behind)])
+
+    @property
     def is_settled(self) -> bool:
         """True once every slice has had at least the number of updates chosen for the checkpoint."""
-        assert self._target is not None
-        return all(slice_.n >= self._target for slice_ in self.behind)
+        return not self.lag
 
     def stop(self) -> None:
         """Stop pinning new versions of the slices. The versions that are pinned stay pinned."""

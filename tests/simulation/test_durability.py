@@ -21,14 +21,23 @@ from paramserver.client.table import TableClient
 from paramserver.cluster.coordination.documents import Document
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.stored_map import StoredMap
+from paramserver.config.spec.rows import SparseOptimizer
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
-from paramserver.errors import BadCheckpoint, NotReady, RolledBack, StorageFailed, UserError
+from paramserver.errors import (
+    BadCheckpoint,
+    NotReady,
+    RolledBack,
+    ShardFull,
+    StorageFailed,
+    UserError,
+)
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.shard.messages import CheckpointTable
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import (
     RECOVERY_TIMEOUT,
+    TIMEOUT,
     DurableCluster,
     DurableScenario,
     MemoryDirectory,
@@ -468,5 +477,70 @@ def test_periodic_checkpoint_does_not_stand_in_for_a_failed_last_one() -> None:
         assert set(world.storage.files) - files, "the retry, which pauses nothing, has succeeded"
         with pytest.raises(NotReady, match="was not paused"):
             await request(ticket)
+
+    play(script)
+
+
+async def restart_after_shutdown(world: DurableCluster) -> None:
+    await world.terminate(dict.fromkeys([*world.up, world.cluster.host], 0.0))
+    world.cluster.host.start()
+    await asyncio.sleep(0.1)
+    world.start_shards(2)
+    await asyncio.sleep(3 * REJOIN_GRACE)
+
+
+@pytest.mark.parametrize("refusals", [1, 2, 40])
+def test_checkpoints_do_not_wait_for_the_pushes_that_a_full_shard_has_refused(
+    refusals: int,
+) -> None:
+    async def script(world: DurableCluster) -> None:
+        await asyncio.sleep(1)
+        table = await world.client.create_sparse_table("t", dim=1, slices=4)
+        ids, ones = np.arange(32), np.ones((32, 1))
+        await table.push(ids, ones)
+        (await world.up[0].running()).store.memory.limit = 0
+        for _ in range(refusals):
+            with pytest.raises(ShardFull):
+                await table.push(ids + 32, ones)
+
+        async def push_slowly() -> None:
+            while True:
+                await asyncio.sleep(0.7)
+                await table.push(ids, 0 * ones)
+
+        pushing, started = asyncio.create_task(push_slowly()), world.loop.time()
+        await table.checkpoint()
+        assert world.loop.time() - started < 0.7
+        await table.push(ids, ones)
+        expected = await table.pull(np.arange(64))
+        await restart_after_shutdown(world)
+        pushing.cancel()
+        await asyncio.gather(pushing, return_exceptions=True)
+        restored = await world.client.open_sparse_table("t")
+        assert (await restored.pull(np.arange(64)) == expected).all()
+
+    play(script)
+
+
+def test_a_step_that_a_full_shard_has_refused_is_left_out_of_the_checkpoint() -> None:
+    async def script(world: DurableCluster) -> None:
+        await asyncio.sleep(1)
+        settings = {"optimizer": SparseOptimizer(name="adagrad"), "slices": 4, "microbatches": 1}
+        table, twin = [await world.client.create_sparse_table(n, dim=1, **settings) for n in "tu"]
+        ids, ones = np.arange(64), np.ones((64, 1))
+        for one in (table, twin):
+            await one.push_microbatch(ids[:32], ones[:32], step=0, microbatch=0)
+        await twin.push_microbatch(ids, ones, step=1, microbatch=0)
+        expected = await twin.pull(ids)
+        (await world.up[0].running()).store.memory.limit = 0
+        with pytest.raises(ShardFull):
+            await table.push_microbatch(ids, ones, step=1, microbatch=0)
+        await asyncio.sleep(TIMEOUT)
+        stores = [(await member.running()).store for member in world.up]
+        assert {s.step for store in stores for s in store.tables["t"].slices.values()} == {1, 2}
+        await restart_after_shutdown(world)
+        table = await world.client.open_sparse_table("t")
+        await table.push_microbatch(ids, ones, step=1, microbatch=0)
+        assert (await table.pull(ids) == expected).all()
 
     play(script)

@@ -87,6 +87,7 @@ class Primaries:
         catch_up: int = 0,
         target: int | None = None,
         export: bool = False,
+        open_step: int | None = None,
     ) -> list[tuple[int, int]]:
         """Pin all slices, and return the update count and the step of each.
 
@@ -97,7 +98,9 @@ class Primaries:
             try:
                 reply = await self._pool.request(
                     primary.address,
-                    PinSlices(self._name, checkpoint, refs, leaving, catch_up, target, export),
+                    PinSlices(
+                        self._name, checkpoint, refs, leaving, catch_up, target, export, open_step
+                    ),
                     timeout=self._timeout,
                     attempt=self.entry.attempt,
                 )

@@ -36,6 +36,7 @@ from paramserver.shard import (
     Slice,
     SliceStore,
     allocate_resident,
+    can_pin_previous,
 )
 from paramserver.shard.messages import SlicesLeft
 
@@ -193,7 +194,8 @@ class SliceWriter:
             self._pause(name, table.attempt, message.leaving, message.catch_up)
             await self._poll(lambda: all(slice_.n >= message.catch_up for slice_ in slices))
             self._pause(name, table.attempt, message.leaving, 0)
-        work = PinWork(table, slices, self.applier.published.notify)
+        open_step = message.open_step if can_pin_previous(table.spec) else None
+        work = PinWork(table, slices, self.applier.published.notify, open_step)
         await self._begin(message, work, self.calls.log(stored))
         await self._confirm(request, work)
         return Response(PinSlicesReply(work.first))
@@ -336,10 +338,14 @@ class SliceWriter:
     async def _settle(self, work: PinWork, *, exact: bool) -> None:
         """Wait until the slices have reached the chosen version, and that version is committed.
 
-        Without BSP, slices may never catch up: a client that died in a push leaves them behind.
+        Without BSP, slices may never catch up: a push that they have refused, or whose client has died,
+        leaves them behind for good. They wait only for a single push that may be on its way.
         """
         table = work.table
-        await self._wait_for(lambda: work.is_settled, lambda: work.changes)
+        if table.has_steps:
+            await self._wait_for(lambda: work.is_settled, lambda: work.changes)
+        elif work.lag == 1 and not table.rejected:
+            await self.applier.published.until(lambda: work.is_settled, self._wait)
         work.stop()
         if work.behind and table.has_steps:
             raise NotReady(f"a step of table {table.name!r} has reached only some of its slices")

@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import xxhash
 
@@ -27,7 +28,7 @@ from paramserver.cluster import ClusterMap, MapView
 from paramserver.cluster.messages import Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.shard import SliceStore
+from paramserver.shard import SliceStore, can_pin_previous
 from paramserver.shard.messages import CheckpointStatus, CheckpointTable
 
 log = logging.getLogger(__name__)
@@ -266,8 +267,6 @@ class _Checkpoint:
             if self._leaving is None:
                 await primaries.reserve()
             updates = await self._pin()
-            if self._leaving is not None and len(set(updates)) > 1:
-                updates = await self._pin(catch_up=max(updates))
             if previous is None or updates != [file.updates for file in previous.slices]:
                 files = await self._write(stored, schedule, max(updates))
                 manifest = Manifest(
@@ -290,9 +289,25 @@ class _Checkpoint:
             raise
         await primaries.end(self._id, self._leaving)
 
-    async def _pin(self, catch_up: int = 0) -> list[int]:
-        """Pin the table's slices, and return their update counts."""
-        versions = await self._primaries.pin(self._id, leaving=self._leaving, catch_up=catch_up)
+    async def _pin(self) -> list[int]:
+        """Pin the table's slices, and return their update counts.
+
+        Counts that differ may mean that a push has reached only some slices. A shutdown's pause would
+        keep that push from the others, so they are allowed to catch up. Without BSP, this is tried
+        only for a single push; see `paramserver.shard.pinning.PinWork.lag`.
+
+        A full shard, or the death of a client, can leave a BSP step open on some slices for any length
+        of time. That step was not acknowledged, so the checkpoint is taken at its start if possible.
+        """
+        spec = self._entry.spec
+        pin = partial(self._primaries.pin, self._id, leaving=self._leaving)
+        versions = await pin()
+        (lowest, _), (highest, _) = min(versions), max(versions)
+        may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1
+        if self._leaving is not None and may_catch_up:
+            versions = await pin(catch_up=highest)
+        if can_pin_previous(spec) and max(versions)[1] == (step := min(versions)[1]) + 1:
+            versions = await pin(open_step=step)
         return [updates for updates, _ in versions]
 
     async def _write(

@@ -331,6 +331,15 @@ class RowPartition:
         self.snapshots.append(RowSnapshot(self, undone))
         return self.snapshots[-1]
 
+    def pin_previous(self) -> RowSnapshot:
+        """Like `pin`, but for the version before the last update, which must still be in `log`."""
+        self.flush()
+        snapshot = RowSnapshot(self, 0)
+        snapshot.n = snapshot.expired_at = self.n - 1
+        snapshot.record(enumerate(self.log[-1].before))
+        self.snapshots.insert(sum(one.n < self.n for one in self.snapshots), snapshot)
+        return snapshot
+
 
 class RowSnapshot:
     """A pinned version of a partition's rows, at update count ``n``.

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 from unittest import mock
@@ -30,7 +31,15 @@ from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.spec.rows import SparseOptimizer
 from paramserver.config.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
-from paramserver.errors import NotReady, ParamserverError, RequestFailed, RolledBack, StorageFailed
+from paramserver.errors import (
+    NonFinite,
+    NotReady,
+    ParamserverError,
+    RequestFailed,
+    RolledBack,
+    ShardFull,
+    StorageFailed,
+)
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
@@ -57,6 +66,11 @@ SMALL_PARTS = (
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
 CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
 """The faults that never delay a push to only some slices."""
+REFUSALS, SLOW_PUSH_INTERVAL, CHECKPOINT_TIMEOUT = (1, 2, 60, 60), 0.6, 25.0
+"""The fault "refuse" has this many pushes refused. A checkpoint must then end within the timeout, in
+virtual seconds, which is too short for the slow pushes that follow to make up for the refused ones.
+"""
+HUGE_SCALE = 2.0**60
 
 Counts = npt.NDArray[np.int64]
 Table = TableClient | SparseTableClient
@@ -113,7 +127,7 @@ class DurableScenario:
         slices: Slices of the table.
         interval: ``cluster.checkpoint_interval``.
         disk: Maximum seconds per call to the storage.
-        faults: Names from `FAULTS`, in order.
+        faults: Names from `FAULTS`, or "refuse", in order.
         sparse: Whether the table is sparse, with one weight per row.
         limits: Smaller values for some of the product's constants, by name.
     """
@@ -132,7 +146,7 @@ class DurableScenario:
     def generate(cls, seed: int, *, rows: bool = False) -> DurableScenario:
         """Return the scenario of a seed; with ``rows``, its table is sparse."""
         random = Random(seed)
-        return cls(
+        scenario = cls(
             random.choice(("bsp", "asp", "shared")),
             random.randint(1, 3),
             random.randint(1, 2),
@@ -143,6 +157,11 @@ class DurableScenario:
             rows,
             SMALL_PARTS if rows and random.random() < 0.5 else (),
         )
+        faults = [*scenario.faults]
+        # Pushes are refused by only some slices if there are several, and a dense step never is.
+        if scenario.slices > 1 and (rows or scenario.mode != "bsp") and random.random() < 0.5:
+            faults.insert(random.randint(0, len(faults)), "refuse")
+        return replace(scenario, faults=tuple(faults))
 
 
 class DurableCluster:
@@ -236,6 +255,13 @@ class _Clients:
         self.finishing = False
         self.healthy = asyncio.Event()
         """Set by each acknowledged push."""
+        self.refusals = 0
+        """The number of further pushes that are to be refused by some slices."""
+        self.refused = asyncio.Event()
+        """Set when the last of them has been refused."""
+        self.interval: float | None = None
+        """Seconds between pushes; by default it is random."""
+        self._new_ids = itertools.count(self._size)
         # With momentum, the weights would be off if a restore lost the optimizer state.
         self._optimizer = Optimizer(
             name="momentum", learning_rate=1.0, momentum=0.5, reset_every=RESET_EVERY
@@ -350,6 +376,9 @@ class _Clients:
         ids = np.flatnonzero(ones)
         gradient: tuple[Any, ...] = (ids, -ones[ids, np.newaxis]) if self._sparse else (-ones,)
         while not self.finishing:
+            if self.refusals > 0:
+                await self._push_refused(table, ones)
+                continue
             if self._mode == "bsp":
                 self.sent = self.acked + ones
                 await table.push_microbatch(*gradient, step=int(self.acked[0]), microbatch=0)
@@ -358,7 +387,53 @@ class _Clients:
                 await table.push(*gradient)
             self.acked += ones
             self.healthy.set()
-            await asyncio.sleep(self._random.choice((0.0, 0.0, 0.05, 0.3)))
+            await asyncio.sleep(self.interval or self._random.choice((0.0, 0.0, 0.05, 0.3)))
+
+    async def _push_refused(self, table: Table, ones: Counts) -> None:
+        """Send a push that has new rows for a full shard, or that overflows in the last slice."""
+        self.refusals -= 1
+        self.sent = (self.acked if self._mode == "bsp" else self.sent) + ones
+        if isinstance(table, TableClient):
+            gradient = (-ones / HUGE_SCALE).astype(np.float32)
+            gradient[-1] = np.finfo(np.float32).max
+            with contextlib.suppress(NonFinite):  # the outcome in the other slices is unknown
+                await table.push(gradient, scale=HUGE_SCALE)
+        else:
+            ids = np.append(np.flatnonzero(ones), [*itertools.islice(self._new_ids, 16)])
+            gradients = np.full((len(ids), 1), -1.0)
+            if self._mode == "bsp":
+                await self._push_step_until_accepted(table, ids, gradients)
+                self.acked += ones
+            else:
+                refused = np.zeros_like(ones)
+                try:
+                    await table.push(ids, gradients)
+                except ShardFull as error:
+                    refused = ones * np.isin(np.arange(self._size), error.detail["ids"])
+                self.acked += ones - refused
+        if self.refusals <= 0:
+            self.refused.set()
+
+    async def _push_step_until_accepted(
+        self, table: SparseTableClient, ids: Counts, gradients: npt.NDArray[np.float64]
+    ) -> None:
+        while True:
+            try:
+                await table.push_microbatch(ids, gradients, step=int(self.acked[0]), microbatch=0)
+                return
+            except ShardFull:
+                self.refusals = 0
+                self.refused.set()
+                await asyncio.sleep(SLOW_PUSH_INTERVAL)
+
+    async def require_checkpoint(self) -> None:
+        """Take a checkpoint, which must succeed in time."""
+        table, before = await self._open(), self.acked.copy()
+        try:
+            await asyncio.wait_for(table.checkpoint(), CHECKPOINT_TIMEOUT)
+        except (TimeoutError, ParamserverError) as error:
+            raise InvariantViolation(f"no checkpoint after refused pushes: {error!r}") from None
+        self.floor = np.maximum(self.floor, before)
 
     async def _checkpoint(self, table: Table) -> None:
         while True:
@@ -408,10 +483,35 @@ class _Faults:
 
     async def shutdown(self) -> None:
         """Shut the shards and mostly the coordinator down, which must lose no acknowledged push."""
+        await self._settle()
+        await self._shut_down()
+
+    async def refuse(self) -> None:
+        """Have some slices refuse pushes, and then take a checkpoint or shut down, or both."""
+        world, clients = self._world, self._clients
+        await self._settle()
+        primary = world.client._maps.view.map.chains_of(TABLE)[-1].members[0]
+        memory = (await world.cluster.member(primary.name).running()).store.memory
+        limit, memory.limit = memory.limit, 0 if world.scenario.sparse else memory.limit
+        clients.refused.clear()
+        clients.refusals, clients.interval = self._random.choice(REFUSALS), SLOW_PUSH_INTERVAL
+        await asyncio.wait_for(clients.refused.wait(), SETTLE_TIMEOUT)
+        outcome = self._random.choice(("checkpoint", "shutdown", "both"))
+        if outcome != "shutdown":
+            context = world.process.context.copy()
+            await world.loop.create_task(clients.require_checkpoint(), context=context)
+        if outcome != "checkpoint":
+            await self._shut_down()
+        memory.limit, clients.interval = limit, None
+
+    async def _settle(self) -> None:
+        """Wait until the storage has room, and the table has recovered from the earlier faults."""
         self._world.storage.full = False
         await asyncio.sleep(TIMEOUT)
         self._clients.healthy.clear()
         await asyncio.wait_for(self._clients.healthy.wait(), SETTLE_TIMEOUT)
+
+    async def _shut_down(self) -> None:
         await self._pause(0.05)
         self._clients.may_roll_back = True
         host, spread = self._world.cluster.host, self._random.choice((0.01, 0.05, 0.5, 5.0))
