@@ -4,6 +4,7 @@
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── BadCheckpoint
+    │   ├── DirectoryInUse
     │   ├── LockLost
     │   └── ClientClosed
     ├── NotReady                       exit 3   the machine or the cluster is not ready
@@ -103,6 +104,10 @@ class ConfigurationError(UserError):
 
 class BadCheckpoint(UserError):
     """A checkpoint is corrupt, incomplete, or belongs to another run."""
+
+
+class DirectoryInUse(UserError):
+    """Another process holds the lock of a run's directory."""
 
 
 class LockLost(UserError):

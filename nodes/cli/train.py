@@ -151,7 +151,8 @@ class Foreground:
         from nodes.run import open_run
 
         with interruptible():
-            resume = resume_source(output) if resume == AUTO else resume
+            if resume == AUTO:
+                resume = self.stack.enter_context(resume_source(output))
             target, checkpoint = self.stack.enter_context(open_run(self._result, output, resume))
         if checkpoint is not None:
             self._result.run = checkpoint.spec.name

@@ -8,8 +8,12 @@ looks at its ``--output``, and does one of three things:
 - The output has a checkpoint. The run resumes, if the command describes the same run.
 - That run has finished. The command prints its result, and changes nothing.
 
-Only the absence of every checkpoint leads to a new run. Damaged checkpoints and an unreadable output
-are errors, because a new run would replace days of training without anyone noticing.
+Only the absence of every checkpoint leads to a new run. Damaged checkpoints, files that may be
+checkpoints, and an unreadable output are errors, because a new run would replace days of training
+without anyone noticing.
+
+A job is often restarted while its previous process still holds the directory's lock, for example on a
+node that hangs. That ends by itself, so the command exits with the code for "try again".
 
 Unlike ``--resume DIRECTORY``, the command takes no settings from the checkpoint. It loads them as for a
 new run, and `nodes.run.resume.check_fixed_keys` compares them with the checkpoint's.
@@ -17,8 +21,10 @@ new run, and `nodes.run.resume.check_fixed_keys` compares them with the checkpoi
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from nodes.run.locations import parse_path
@@ -31,9 +37,10 @@ from paramserver.checkpoint import (
     ObjectUrl,
     has_checkpoints,
     open_directory,
+    refuse_remains,
 )
-from paramserver.errors import NotReady, UserError
-from paramserver.training import RESULT_FILE, Result
+from paramserver.errors import DirectoryInUse, NotReady, TryAgain, UserError
+from paramserver.training import RESULT_FILE, Result, require_unlocked
 
 AUTO = Path("auto")
 """The value of ``--resume`` that lets the output decide."""
@@ -41,19 +48,35 @@ DURATION_KEYS = r"train\.epochs$|early_stopping\."
 """Matches the keys that decide when a run ends. Changing one of them reopens a finished run."""
 
 
-def resume_source(output: Path | None) -> Path | None:
-    """Return ``output`` if there is a run to resume in it, and None if a new run starts there.
+@contextlib.contextmanager
+def resume_source(output: Path | None) -> Iterator[Path | None]:
+    """Yield ``output`` if there is a run to resume in it, and None if a new run starts there.
+
+    The run belongs inside the context, because it takes the directory's lock only later.
 
     Raises:
-        UserError: There is no output.
+        UserError: There is no output, or it has the remains of checkpoints.
         NotReady: The output cannot be read, or the parent of its directory is missing.
+        TryAgain: Another process holds the directory's lock.
     """
     if output is None:
         raise UserError("--resume auto needs --output, the directory or URL that keeps the run")
     location = parse_path(output)
     try:
+        yield output if _has_run(location) else None
+    except DirectoryInUse:
+        raise TryAgain(
+            f"{location}: another process is still using this directory: try again once it has ended"
+        ) from None
+
+
+def _has_run(location: Path) -> bool:
+    try:
+        if not isinstance(location, ObjectUrl):
+            require_unlocked(location)  # first, because its holder may still change what is there
         if has_checkpoints(location):
-            return output
+            return True
+        refuse_remains(location, foreign=True)
         if not isinstance(location, ObjectUrl) and not location.parent.is_dir():
             raise NotReady(
                 f"{location.parent}: no such directory: mount it or create it; --resume auto does "
@@ -62,7 +85,7 @@ def resume_source(output: Path | None) -> Path | None:
     except OSError as error:
         raise NotReady(f"cannot read {location}: {error.strerror}") from error
     echo(f"starting a new run: {location} has no checkpoint")
-    return None
+    return False
 
 
 def finished_result(directory: Path, location: Path, settings: RunSettings) -> Result | None:

@@ -37,6 +37,7 @@ from paramserver.checkpoint import (
     load_latest,
     open_directory,
     open_log,
+    refuse_remains,
     run_location,
 )
 from paramserver.errors import (
@@ -378,6 +379,7 @@ def _require_unused(url: ObjectUrl) -> None:
             f"{url} holds another run: choose another URL, or continue that run with "
             f"--resume {shlex.quote(str(url))}"
         )
+    refuse_remains(url)
     if found:
         raise UserError(f"{url / found[0]} would be overwritten: choose another URL")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
@@ -143,7 +144,11 @@ class Session(ABC, Generic[T]):
         self._remedy: tuple[str, ...] = ()  # options for the resume command
 
     def __enter__(self) -> Self:
-        self._exit_stack.enter_context(self._directory)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self._directory)
+            if not self._resuming:
+                _require_own_result(self.directory / RESULT_FILE)
+            self._exit_stack.push(stack.pop_all())
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -338,6 +343,17 @@ class Session(ABC, Generic[T]):
         if (restarts := settings.train.max_restarts) is None:
             restarts = self.MAX_RESTARTS if self._own_cluster else self.MAX_RESTARTS_IN_CLUSTER
         await drive(driver, self.result, on_attempt, restarts=restarts)
+
+
+def _require_own_result(path: Path) -> None:
+    """Raise `UserError` if the result file that a new run replaces is not that of an earlier run."""
+    try:
+        if content := path.read_bytes():
+            Result(**json.loads(content))
+    except FileNotFoundError:
+        pass
+    except (OSError, ValueError, TypeError):
+        raise UserError(f"{path} would be overwritten: choose another --output") from None
 
 
 def _count_rows(model: Path) -> dict[str, int]:

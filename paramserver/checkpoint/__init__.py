@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         load_latest,
         newest_manifest,
         open_log,
+        refuse_remains,
         run_location,
     )
     from paramserver.checkpoint.service import CheckpointService

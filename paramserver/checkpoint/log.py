@@ -30,6 +30,11 @@ that file is a checkpoint whatever has happened to its record. For example, if `
 A manifest that is emptied before it has its ``.ack`` file does become a seal. That loses nothing that
 was acknowledged, but its writer is fenced, and must be restarted.
 
+In a run's folder without hard links, a manifest is empty for a moment after its creation. A crash then
+leaves a seal. A new writer that looks at that moment also sees a seal, and may resume from the
+checkpoint before. It seals the segment again before it commits, so its checkpoints still become the
+newest. A run merely repeats some steps that way. A table would lose pushes, so it needs hard links.
+
 Seals and markers are empty files, so that a table can be restored and dropped on a full disk.
 """
 
@@ -57,6 +62,8 @@ MAX_SEAL_CONFLICTS = 100
 READ_BYTES = 16 << 20
 _TOMBSTONE = "log/dropped"
 _POSITION = re.compile(r"(?:log/)?(\d{6,15})-(\d{10,15})(.*)")
+_IN_LOG = re.compile(r"\.(json|ack|damaged|superseded)(\.[0-9a-f]{16}\.part)?")
+_IN_FOLDER = re.compile(r"-(attempt[0-9]+-step[0-9]+-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+")
 
 
 class LogPosition(NamedTuple):
@@ -75,6 +82,15 @@ def parse_position(key: str) -> tuple[LogPosition | None, str]:
     return (LogPosition(int(match[1]), int(match[2])), match[3]) if match else (None, "")
 
 
+def _own_position(key: str) -> LogPosition | None:
+    """Return the position to which a file belongs, or None if no writer gives a file such a name.
+
+    For example, a user's copy of a checkpoint's folder with the suffix ``.bak`` belongs to none.
+    """
+    position, rest = parse_position(key)
+    return position if (_IN_LOG if key.startswith("log/") else _IN_FOLDER).fullmatch(rest) else None
+
+
 class LogListing(NamedTuple):
     """The state of a log, as far as the names and sizes of its files show it.
 
@@ -85,6 +101,7 @@ class LogListing(NamedTuple):
         damaged: The positions of the checkpoints that a restore has found damaged and skipped.
         dropped: True if the table was dropped.
         lineage: Like ``checkpoints``, but without those that are marked as superseded.
+        seals: The positions of the seals.
     """
 
     next: LogPosition
@@ -93,6 +110,7 @@ class LogListing(NamedTuple):
     damaged: set[LogPosition]
     dropped: bool
     lineage: list[LogPosition]
+    seals: set[LogPosition]
 
     @property
     def newest(self) -> LogPosition | None:
@@ -123,8 +141,36 @@ class CheckpointLog:
                 following = LogPosition(last.segment, last.number + 1)
         newest_first, dropped = sorted(checkpoints, reverse=True), _TOMBSTONE in sizes
         lineage = sorted(checkpoints - having(".superseded"), reverse=True)
+        seals = having(".json") - checkpoints
         return LogListing(
-            following, newest_first, acknowledged, having(".damaged"), dropped, lineage
+            following, newest_first, acknowledged, having(".damaged"), dropped, lineage, seals
+        )
+
+    def orphans(self) -> list[str]:
+        """Return the folders of checkpoints whose records the log has lost, the oldest first.
+
+        A folder without a record may just be unfinished. But a writer starts a folder only at the
+        log's next position, so a folder beyond that proves a loss. A log without any checkpoint still
+        has all its seals, so it must also have one for each earlier folder.
+
+        For example, a writer that was killed during its first checkpoint leaves the seal 0-0 and the
+        folder 1-0, which is no orphan. If ``log/`` is then deleted, the next position is 0-0, and
+        nothing shows any more that the folder was not committed.
+        """
+        # The folders are listed first, so that those of a live writer are never ahead of the log.
+        keys, listing = self.directory.list(""), self.listing()
+        folders = {key.partition("/")[0]: at for key in keys if (at := _own_position(key))}
+        folders.pop("log", None)
+        if not listing.checkpoints and {*folders.values()} - {*listing.seals, listing.next}:
+            return sorted(folders)
+        return sorted(folder for folder, at in folders.items() if at > listing.next)
+
+    def foreign_files(self) -> list[str]:
+        """Return the files that are not part of this log, except for empty and hidden ones."""
+        return sorted(
+            key
+            for key, size in self.directory.list("").items()
+            if size and _own_position(key) is None and "/." not in f"/{key}"
         )
 
     def open(self, segment: int) -> LogListing:
@@ -188,7 +234,9 @@ class CheckpointLog:
         key, content = f"log/{position}.json", encode_manifest(manifest)
         is_complete, listing = self._is_complete(manifest), self.listing()
         if not is_complete or listing.next != position:
-            self.abandon([manifest.folder])
+            winner = self._read_if_intact(position) if position in listing.checkpoints else None
+            if winner is None or winner.folder != manifest.folder:  # as in two uploads of one run
+                self.abandon([manifest.folder])
             self._check_writable(listing, position.segment)
             if listing.next == position:
                 raise StorageFailed(
@@ -210,7 +258,8 @@ class CheckpointLog:
         """Return the manifest of a checkpoint.
 
         Raises:
-            BadCheckpoint: The manifest is missing or corrupt.
+            BadCheckpoint: The manifest is missing or corrupt, or has another format; see
+                `decode_manifest`.
         """
         key = f"log/{position}.json"
         if (content := self.directory.read(key, MAX_MANIFEST_BYTES)) is None:
@@ -218,6 +267,9 @@ class CheckpointLog:
         try:
             return decode_manifest(content)
         except BadCheckpoint as error:
+            if error.detail.get("intact"):
+                text = f"{self.location}/{key}: {error}: use the version that wrote it"
+                raise BadCheckpoint(text, intact=True) from None
             raise self.damaged(key, str(error)) from None
 
     def _read_if_intact(self, position: LogPosition) -> Manifest | None:
@@ -279,8 +331,8 @@ class CheckpointLog:
         step 150, checkpoint 100 stays, because it is one of only two that count. This relies on the
         ``.damaged`` file: if that is lost too, checkpoint 200 counts again.
 
-        Files for positions that have no record yet are kept, because their writer may still commit
-        them.
+        A folder counts as a failed write only if a seal or another manifest has taken its position.
+        Without a record, its writer may still commit it, or its manifest may have been lost.
         """
         listing, sizes = self.listing(), self.directory.list("")
         folders: dict[LogPosition, str] = {}
@@ -295,14 +347,11 @@ class CheckpointLog:
         oldest = kept[-1] if len(kept) == keep else LogPosition(0, 0)
 
         def is_garbage(key: str) -> bool:
-            position, _ = parse_position(key)
-            if position is None or position >= listing.next:
+            if (position := _own_position(key)) is None or position >= listing.next:
                 return False
             if position < oldest or key.startswith("log/"):
                 return position < oldest
-            return position not in listing.checkpoints or not key.startswith(
-                folders.get(position, "")
-            )
+            return position in listing.seals or not key.startswith(folders.get(position, ""))
 
         self._delete(filter(is_garbage, sizes))
 
@@ -311,10 +360,14 @@ class CheckpointLog:
         for folder in folders:
             self.directory.delete([*self.directory.list(folder)])
 
+    def clear(self) -> None:
+        """Delete all checkpoints. Files that are not part of the log stay."""
+        self._delete(filter(_own_position, self.directory.list("")))
+
     def drop(self, *, fence: bool = True) -> None:
         """Delete all checkpoints. If ``fence`` is True, leave a tombstone that stops their writers."""
         self.directory.create(_TOMBSTONE, b"")
-        self._delete(self.directory.list("").keys() - {_TOMBSTONE})
+        self.clear()
         if not fence:
             self.directory.delete([_TOMBSTONE])
 

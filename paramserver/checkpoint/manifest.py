@@ -119,14 +119,18 @@ def decode_manifest(content: bytes) -> Manifest:
     """Parse a manifest. It is validated even if its checksum matches, because it may be forged.
 
     Raises:
-        BadCheckpoint: It is corrupt, or has another format.
+        BadCheckpoint: It is corrupt, or has another format. ``detail["intact"]`` is True if it has
+            another format and a matching checksum, so that another version may be able to read it.
     """
     try:
         document = json.loads(content)
         checksum = document.pop("checksum", None)
+        intact = checksum == _checksum(document)
         if (version := document.get("format")) != FORMAT:
-            raise BadCheckpoint(f"it has format {version!r:.50}, but this version reads {FORMAT!r}")
-        if checksum != _checksum(document):
+            raise BadCheckpoint(
+                f"it has format {version!r:.50}, but this version reads {FORMAT!r}", intact=intact
+            )
+        if not intact:
             raise BadCheckpoint("checksum mismatch")
         del document["format"]
         # Validate as JSON: pydantic then limits the depth, and rejects strings for numbers.

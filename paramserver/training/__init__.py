@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         RUNS,
         RunDirectory,
         is_locked,
+        require_unlocked,
     )
     from paramserver.training.driver.driver import Driver, StateListener, missing_peers
     from paramserver.training.driver.ownership import discard, read_submitted, withdraw

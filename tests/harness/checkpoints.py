@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
+import os
 import secrets
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import pytest
 import safetensors.numpy
 from blake3 import blake3
 
@@ -141,3 +145,21 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "gone": Path.unlink,
 }
 """The ways to damage a file, by name."""
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    """Return the content of every file under a directory."""
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def act_like_a_fuse_mount(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    """Make hard links, file locks and the syncing of folders fail with the error number ``code``."""
+    fsync = os.fsync
+
+    def fail(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "link", fail)
+    locks = SimpleNamespace(**{**vars(fcntl), "flock": fail})  # the caches are on another disk
+    monkeypatch.setattr("paramserver.training.driver.directory.fcntl", locks)
+    monkeypatch.setattr(os, "fsync", lambda fd: (fail if os.path.isdir(fd) else fsync)(fd))

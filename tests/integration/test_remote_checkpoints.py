@@ -10,6 +10,7 @@ import pytest
 
 import paramserver
 from nodes.errors import ModelError
+from nodes.run.auto_resume import resume_source
 from nodes.run.remote_output import RemoteOutput, open_run, upload_run
 from paramserver.checkpoint.runs.saved import BEST_FILE, MODEL_FILE, open_log
 from paramserver.checkpoint.storage.bucket import Bucket
@@ -113,6 +114,16 @@ def test_new_run_needs_an_unused_prefix(minio: Minio, url: ObjectUrl) -> None:
         start("s3://absent/run")
     with pytest.raises(UserError, match="hdfs:// is not supported"):
         start("hdfs://host/run")
+
+
+def test_a_run_that_has_lost_its_log_is_not_taken_for_empty(minio: Minio, url: ObjectUrl) -> None:
+    folder = save(url, 1)
+    minio.store.delete(keys(url / "checkpoints/log"))
+    before = keys(url)
+    for start in (resume_source(url), open_run(Result("new", "recipe"), url)):
+        with pytest.raises(BadCheckpoint, match=folder.name), start:
+            pass
+    assert keys(url) == before
 
 
 def test_model_is_verified_and_only_known_files_are_uploaded(minio: Minio, url: ObjectUrl) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -40,6 +41,7 @@ MODEL_INFO_FILE = "model.json"
 """The opaque file of a checkpoint with what a task needs for a model file, apart from the weights."""
 STATE_FILE = "state.safetensors"
 """The opaque file of a script's checkpoint, with the state that its main worker has saved."""
+MAX_NAMED = 3
 _FOLDER = re.compile(r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})-[0-9a-f]+")
 
 
@@ -161,13 +163,53 @@ def run_location(location: Path) -> Path:
 
 def open_log(run: Path) -> CheckpointLog:
     """Return the log of the run that has this directory or URL."""
-    return CheckpointLog((find_storage(run) or open_directory(run)).sub(CHECKPOINTS_DIR))
+    directory = find_storage(run) or open_directory(run, needs_links=False)
+    return CheckpointLog(directory.sub(CHECKPOINTS_DIR))
 
 
 def has_checkpoints(run: Path) -> bool:
     """Return True if the run with this directory or URL has any checkpoint, even a damaged one."""
-    exists = isinstance(run, ObjectUrl) or (run / CHECKPOINTS_DIR).is_dir()
-    return exists and bool(open_log(run).listing().checkpoints)
+    return _has_log(run) and bool(open_log(run).listing().checkpoints)
+
+
+def _has_log(run: Path) -> bool:
+    return isinstance(run, ObjectUrl) or (run / CHECKPOINTS_DIR).is_dir()
+
+
+def refuse_remains(run: Path, *, foreign: bool = False) -> None:
+    """Check that a directory or URL whose log lists no checkpoint has never had one.
+
+    A new run would otherwise take the slices of the earlier run for garbage.
+
+    Args:
+        run: The run's directory or URL.
+        foreign: True to refuse unknown files as well, which may be checkpoints in another format.
+
+    Raises:
+        BadCheckpoint: It has such files. The message names them.
+        StorageFailed: Its checkpoints cannot be listed, such as behind a link to a missing mount.
+    """
+    if not _has_log(run):
+        if os.path.lexists(path := run / CHECKPOINTS_DIR):
+            raise StorageFailed(f"{path} is not a folder: is the target of its link mounted?")
+        return
+    where = (checkpoints := open_log(run)).location
+    if orphans := checkpoints.orphans():
+        raise BadCheckpoint(
+            f"{where} has {_some(orphans)}, but {where}/log does not list them: put back a copy of "
+            "that folder, or choose another --output"
+        )
+    if foreign and (files := checkpoints.foreign_files()):
+        raise BadCheckpoint(
+            f"{where} has {_some(files)}, which may be checkpoints in another format: use the version "
+            "that wrote them, move them away, or choose another --output"
+        )
+
+
+def _some(names: Sequence[str]) -> str:
+    """Return the last few names, and the number of the others."""
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[-MAX_NAMED:]) + more
 
 
 def newest_manifest(run: Path) -> Manifest | None:
@@ -186,7 +228,7 @@ def load_latest(location: Path) -> Checkpoint:
             checkpoint, no other checkpoint is used in its place.
 
     Raises:
-        BadCheckpoint: There is no checkpoint, or all are damaged.
+        BadCheckpoint: There is no checkpoint, all are damaged, or the newest has another format.
         StorageFailed: The directory cannot be read at the moment.
     """
     run = run_location(location)
@@ -197,6 +239,13 @@ def load_latest(location: Path) -> Checkpoint:
     if is_named := bool(_FOLDER.fullmatch(location.name)):
         positions = [one for one in listing.checkpoints if one == parse_position(location.name)[0]]
     checkpoint = newest_valid(checkpoints, positions)
+    if checkpoint is None:
+        refuse_remains(run)
+    elif not is_named and (orphans := checkpoints.orphans()):
+        log.warning(
+            "%s/log has lost the manifests of %s: falling back to the checkpoint of step %d",
+            *(checkpoints.location, _some(orphans), checkpoint.step),
+        )
     # A writer that failed leaves a folder with the same position as the next checkpoint.
     if checkpoint is None or (is_named and checkpoint.manifest.folder != location.name):
         raise BadCheckpoint(
@@ -229,6 +278,8 @@ def _first_valid(
             for name in sorted(manifest.opaque.keys() - {BEST_FILE}):
                 deque(checkpoints.stream(manifest.folder, name, manifest.opaque[name]), maxlen=0)
         except BadCheckpoint as error:
+            if error.detail.get("intact"):  # giving it up would let the collector delete it
+                raise
             damage[position] = error
             continue
         checkpoint = Checkpoint.of(checkpoints, manifest, positions[at + 1 :])

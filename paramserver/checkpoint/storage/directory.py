@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import os
 import secrets
@@ -30,6 +31,8 @@ PART_TIMEOUT = timedelta(seconds=120)
 
 It is long because the client cannot observe progress within a request.
 """
+_UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM}
+"""The ways in which file systems say that they lack an operation."""
 
 
 def _ignore(size: int) -> None:
@@ -185,26 +188,34 @@ def _join(*keys: str) -> str:
     return "/".join(filter(None, keys))
 
 
-def open_directory(location: Path) -> Directory:
+def open_directory(location: Path, *, needs_links: bool = True) -> Directory:
     """Return the directory at a path or an `ObjectUrl`, without accessing it.
+
+    `LocalDirectory` describes ``needs_links``.
 
     Raises:
         NotReady: It is in an object store, and obstore is not installed.
     """
     if isinstance(location, ObjectUrl):
         return BucketDirectory(location)
-    return LocalDirectory(location)
+    return LocalDirectory(location, needs_links=needs_links)
 
 
 class LocalDirectory(Directory):
-    """A folder of a file system that supports hard links, such as NFS.
+    """A folder of a file system.
 
     It never creates ``root``, which may be on a file system that is not mounted. While ``root`` is
     missing, every method raises `StorageFailed`.
+
+    Args:
+        root: The folder.
+        needs_links: False to accept a file system without hard links, such as gcsfuse, SMB or exFAT.
+            There, `create` first makes an empty file, and then replaces it atomically. Still only one
+            caller creates the file, but a reader may find it empty, and a crash may leave it so.
     """
 
-    def __init__(self, root: Path) -> None:
-        self._root = root
+    def __init__(self, root: Path, *, needs_links: bool = True) -> None:
+        self._root, self._needs_links = root, needs_links
         self.location = str(root)
 
     def write(self, key: str, *parts: Content) -> None:
@@ -218,7 +229,7 @@ class LocalDirectory(Directory):
         def link_or_copy(new: Path) -> None:
             try:
                 os.link(source.resolve(), new)
-            except OSError:  # another file system
+            except OSError:  # another file system, or one without hard links
                 _write_synced(new, _pieces(file, PART_BYTES, on_progress))
             else:
                 sync_to_disk(file.fileno())
@@ -234,6 +245,13 @@ class LocalDirectory(Directory):
                 os.link(staged, path)
             except FileExistsError:
                 return staged.samefile(path)  # NFS may have repeated the request
+            except OSError as error:
+                if not self._needs_links:  # a fault other than the lack of links will happen again
+                    return _claim_and_replace(staged, path)
+                if error.errno not in _UNSUPPORTED:
+                    raise
+                reason = f"{error.strerror}: a storage needs a file system with hard links"
+                raise OSError(error.errno, reason) from None
         return True
 
     def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
@@ -306,6 +324,21 @@ class LocalDirectory(Directory):
             raise StorageFailed(f"cannot {verb} {self._root / key}: {reason}") from None
 
 
+def _claim_and_replace(staged: Path, path: Path) -> bool:
+    """Rename ``staged`` to ``path`` unless that exists; return True if this call created it."""
+    try:
+        path.open("xb").close()
+    except FileExistsError:
+        return False
+    try:
+        staged.replace(path)
+    except OSError:
+        with contextlib.suppress(OSError):
+            path.unlink()
+        raise
+    return True
+
+
 def _write_synced(path: Path, parts: Iterable[Content]) -> None:
     with path.open("xb") as file:
         file.writelines(parts)
@@ -323,6 +356,9 @@ def _sync_folder(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         sync_to_disk(descriptor)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:  # SMB and some FUSE file systems cannot sync a folder
+            raise
     finally:
         os.close(descriptor)
 

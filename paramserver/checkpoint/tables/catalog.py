@@ -26,6 +26,8 @@ def table_log(storage: Directory, folder: str) -> CheckpointLog:
 
 def with_advice(error: BadCheckpoint, log: CheckpointLog) -> BadCheckpoint:
     """Return the error of a table that cannot be restored, with what its operator can do about it."""
+    if error.detail.get("intact"):
+        return error
     return BadCheckpoint(
         f"{error}: put back a copy of the file, or go back to the table's previous checkpoint with "
         f"`paramserver storage rollback {log.location}`"
@@ -48,6 +50,11 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
         listing = (log := table_log(storage, folder)).listing()
         if listing.dropped and folder not in in_use:
             log.drop(fence=False)
+        if not listing.dropped and not listing.checkpoints and (orphans := log.orphans()):
+            errors.append(
+                f"{log.location} has {orphans[-1]}, but {log.location}/log does not list it: put back "
+                "a copy of that folder, or move the table's folder out of the storage"
+            )
         if listing.dropped or (newest := listing.newest) is None:
             continue
         try:
@@ -72,7 +79,7 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
         The manifest of the intact checkpoint, and a description of the damage to each newer one.
 
     Raises:
-        UserError: The table has no intact checkpoint.
+        UserError: The table has no intact checkpoint, or a newer one has another format.
     """
     listing, damage = log.listing(), dict[LogPosition, str]()
     for position in listing.checkpoints:
@@ -81,6 +88,8 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
             for name, digest in manifest.files.items():
                 deque(log.stream(manifest.folder, name, digest), maxlen=0)
         except BadCheckpoint as error:
+            if error.detail.get("intact"):  # giving it up would let the collector delete it
+                raise
             damage[position] = str(error)
             continue
         if position in listing.damaged:  # its files were put back, but a restore skips it

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import shlex
 from pathlib import Path
 
-from paramserver.checkpoint import MODEL_FILE, has_checkpoints
-from paramserver.errors import UserError
+from paramserver.checkpoint import MODEL_FILE, has_checkpoints, refuse_remains
+from paramserver.errors import DirectoryInUse, UserError
 from paramserver.training.result import RESULT_FILE
 
 RUNS = Path("runs")
@@ -21,13 +22,28 @@ def is_locked(directory: Path) -> bool:
 
     On a file system without locks, any run without a result file counts as running.
     """
+    is_free = _is_free(directory)
+    return not (is_free if is_free is not None else (directory / RESULT_FILE).exists())
+
+
+def require_unlocked(directory: Path) -> None:
+    """Raise `DirectoryInUse` if a process holds the lock of a run directory."""
+    if _is_free(directory) is False:
+        raise _in_use(directory)
+
+
+def _in_use(directory: Path) -> DirectoryInUse:
+    return DirectoryInUse(f"{directory}: another run is using this directory; stop it first")
+
+
+def _is_free(directory: Path) -> bool | None:
+    """Return True if nobody holds a directory's lock, and None if its file system has no locks."""
     try:
         lock = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
-        return False
+        return True
     try:
-        acquired = _try_lock(lock, fcntl.LOCK_SH)
-        return not (acquired if acquired is not None else (directory / RESULT_FILE).exists())
+        return _try_lock(lock, fcntl.LOCK_SH)
     finally:
         os.close(lock)
 
@@ -39,10 +55,8 @@ def _try_lock(file: int, kind: int) -> bool | None:
     """
     try:
         fcntl.flock(file, kind | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):  # SMB shares raise the latter
-        return False
-    except OSError:
-        return None
+    except OSError as error:  # SMB shares report a conflict as EACCES
+        return False if error.errno in (errno.EWOULDBLOCK, errno.EACCES) else None
     return True
 
 
@@ -57,7 +71,8 @@ class RunDirectory:
         resuming: True if the run that the directory already holds is being resumed.
 
     Raises:
-        UserError: On entry, if the directory cannot be created, holds another run, or is locked.
+        UserError: On entry, if the directory cannot be created, or holds another run or its remains.
+        DirectoryInUse: On entry, if another process has locked it.
     """
 
     def __init__(self, path: Path, *, resuming: bool = False) -> None:
@@ -109,9 +124,7 @@ class RunDirectory:
             lock = os.open(lock_file, os.O_RDWR | os.O_CREAT, 0o644)
             try:
                 if _try_lock(lock, fcntl.LOCK_EX) is False:  # None: continue without a lock
-                    raise UserError(
-                        f"{self.path}: another run is using this directory; stop it first"
-                    )
+                    raise _in_use(self.path)
                 # The previous holder may have deleted the lock file since we opened it; then retry.
                 if lock_file.exists() and os.path.samestat(os.fstat(lock), lock_file.stat()):
                     self._lock = lock
@@ -121,12 +134,14 @@ class RunDirectory:
                     os.close(lock)
         if fresh:
             self.track(lock_file)
-        occupied = (self.path / MODEL_FILE).exists() or has_checkpoints(self.path)
-        if occupied and not self._resuming:
+        if self._resuming:
+            return
+        if (self.path / MODEL_FILE).exists() or has_checkpoints(self.path):
             raise UserError(
                 f"{self.path} holds another run: choose another --output, or continue with "
                 f"--resume {shlex.quote(str(self.path))}"
             )
+        refuse_remains(self.path)
 
     def _create(self, level: Path) -> None:
         """Create a directory and its parents, and record which ones were created."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +18,7 @@ from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.errors import BadCheckpoint
 from paramserver.training.result import Result
-from tests.harness.checkpoints import FIRST_SLICE, checkpoints_of
+from tests.harness.checkpoints import FIRST_SLICE, act_like_a_fuse_mount, checkpoints_of
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 from tests.harness.coordination_clusters import put_config
 
@@ -218,3 +219,17 @@ async def test_resume_with_a_different_batch_size_and_learning_rate(tmp_path: Pa
     last = load_latest(Path(str(result.checkpoint)))
     again = resume_plan(last, plan_of(other)).spec(workers=1, min_workers=1, min_shards=1)
     assert again.batch_size == 32, "the resumed run's checkpoint must be resumable"
+
+
+async def test_a_run_resumes_from_an_output_without_hard_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, expected = await train(recipe_of(), tmp_path / "links", shards=1, workers=1, device="auto")
+    act_like_a_fuse_mount(monkeypatch, errno.ENOSYS)
+    await train(
+        recipe_of(train__epochs=1), output := tmp_path / "none", shards=1, workers=1, device="auto"
+    )
+    first = checkpoints_of(output)[-1]
+    _, weights = await resume_run(recipe_of(), first, output, shards=1, workers=1)
+    assert digest(weights) == digest(expected)
+    assert checkpoints_of(output)[-1].step == 2 * first.step

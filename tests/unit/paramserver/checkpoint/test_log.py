@@ -277,11 +277,42 @@ def test_damaged_checkpoint_does_not_count_as_kept(
 def test_collector_spares_files_that_are_not_its_own(
     log: CheckpointLog, memory: MemoryDirectory
 ) -> None:
-    memory.files |= (others := {"notes.txt": b"", "log/notes.txt": b"", "copy/0-1/x": b""})
-    for value in range(4):
+    manifest, slice_ = save(log, 0, 0)
+    folder = slice_.partition("/")[0]
+    copies = (
+        f"{manifest}.bak",
+        f"{folder}.tar",
+        f"{folder}.bak/x",
+        f"{folder}-keep/x",
+        f"{folder}/a/x",
+    )
+    others = dict.fromkeys(("notes.txt", "log/notes.txt", "copy/0-1/x", *copies), b"mine")
+    memory.files |= others
+    for value in range(1, 4):
         save(log, value, value)
     assert memory.files.keys() >= others.keys()
     assert values(log) == [2, 3]
+    log.drop(fence=False)
+    assert memory.files == others
+
+
+def test_folder_whose_records_are_lost_is_not_taken_for_a_failed_write(
+    log: CheckpointLog, memory: MemoryDirectory
+) -> None:
+    for value in range(3):
+        log.commit(*prepare(log, 0, value))
+    before = dict(memory.files)
+    lost = {key: memory.files.pop(key) for key in before if key.startswith("log/000000-0000000001")}
+    log.collect(3)
+    assert memory.files | lost == before
+
+
+def test_repeated_commit_keeps_the_files_of_the_first(log: CheckpointLog) -> None:
+    """Two uploads of one run have the same owner, and so choose the same folder."""
+    log.commit(*(prepared := prepare(log, 0, 1)))
+    with pytest.raises(NotReady):
+        log.commit(*prepared)
+    assert values(log) == [1]
 
 
 @pytest.mark.parametrize("size", [0, 3, 4, 8, 9])

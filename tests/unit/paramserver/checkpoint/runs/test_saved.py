@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import resource
 import shutil
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import (
     BEST_FILE,
     MODEL_INFO_FILE,
@@ -18,13 +20,15 @@ from paramserver.checkpoint.runs.saved import (
     newest_manifest,
     open_log,
 )
-from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.errors import BadCheckpoint, LockLost, StorageFailed
 from tests.harness.checkpoints import (
     DAMAGE,
     FIRST_SLICE,
     SPEC,
+    act_like_a_fuse_mount,
     checkpoints_of,
     manifest_path,
+    prepare,
     save,
     step_at,
     weights_of,
@@ -214,3 +218,36 @@ def test_fallback_to_an_earlier_attempt_warns_of_its_settings(
     manifest_path(save(tmp_path, 20, attempt=2)).write_bytes(b"")
     assert step_at(tmp_path) == 10
     assert "repeat any options that have changed the run's settings since" in caplog.text
+
+
+def test_loss_of_the_newest_records_is_announced(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, *lost = (save(tmp_path, step) for step in (1, 2, 3))
+    for path in sorted((tmp_path / "checkpoints/log").iterdir())[3:]:
+        path.unlink()
+    assert load_latest(tmp_path).step == 1
+    assert lost[-1].name in caplog.text
+
+
+def test_driver_that_takes_a_new_manifest_for_a_seal_still_wins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without hard links, a manifest is empty between its creation and its renaming."""
+    act_like_a_fuse_mount(monkeypatch, errno.ENOSYS)
+    old, new, replace = RunLog(open_log(tmp_path)), RunLog(open_log(tmp_path)), Path.replace
+    old.commit(*prepare(old, 1))
+    prepared = prepare(old, 2)
+
+    def take_over_first(staged: Path, path: Path) -> Path:
+        monkeypatch.setattr(Path, "replace", replace)
+        new.take_over()
+        assert step_at(tmp_path) == 1
+        return replace(staged, path)
+
+    monkeypatch.setattr(Path, "replace", take_over_first)
+    old.commit(*prepared)
+    new.commit(*prepare(new, 5))
+    with pytest.raises(LockLost):
+        prepare(old, 3)
+    assert steps_in(tmp_path) == [1, 2, 5]

@@ -14,6 +14,7 @@ from paramserver.checkpoint.storage.directory import Directory, LocalDirectory
 from paramserver.checkpoint.storage.identity import open_storage
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import ConfigurationError, NotReady, StorageFailed
+from tests.harness.checkpoints import act_like_a_fuse_mount
 
 
 def test_files_are_written_listed_and_deleted(tmp_path: Path) -> None:
@@ -85,3 +86,24 @@ def test_unusable_storage_is_named(tmp_path: Path) -> None:
 def test_invalid_location_is_refused(location: str) -> None:
     with pytest.raises(ConfigurationError, match=r"cluster\.storage: .*BUCKET"):
         open_storage(ClusterConfig(storage=location))
+
+
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL])
+def test_only_a_storage_needs_hard_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    act_like_a_fuse_mount(monkeypatch, code)
+    check_directory(LocalDirectory(tmp_path, needs_links=False).sub("run"), tmp_path)
+    with pytest.raises(StorageFailed, match="needs a file system with hard links"):
+        LocalDirectory(tmp_path).check()
+    assert [*tmp_path.rglob("*")] == []
+
+
+def test_a_failed_creation_without_hard_links_leaves_no_empty_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    act_like_a_fuse_mount(monkeypatch, errno.ENOSYS)
+    monkeypatch.setattr(Path, "replace", Mock(side_effect=OSError(errno.EIO, "I/O error")))
+    with pytest.raises(StorageFailed, match="I/O error"):
+        LocalDirectory(tmp_path, needs_links=False).create("manifest", b"{}")
+    assert [*tmp_path.iterdir()] == []

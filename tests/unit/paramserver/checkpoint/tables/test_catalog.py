@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +23,7 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, Fenced, UserError
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.store import SliceStore
-from tests.harness.checkpoints import DAMAGE, FIRST_SLICE, manifest_path, write_slices
+from tests.harness.checkpoints import DAMAGE, FIRST_SLICE, forged, manifest_path, write_slices
 from tests.harness.command import error_line, run_in_process
 
 TABLE = TableSpec(size=2000, min_slice_bytes=MIN_SLICE_BYTES)
@@ -149,3 +150,26 @@ def test_rollback_names_the_checkpoint_that_a_restore_will_use(tmp_path: Path) -
     manifest, damage = roll_back(log)
     assert manifest == older
     assert "earlier rollback" in damage[0]
+
+
+def test_table_whose_log_is_lost_is_reported_and_kept(storage: LocalDirectory) -> None:
+    save(log := table_log(storage, "t"), 1)
+    newest = save(log, 2)
+    shutil.rmtree(newest.parent / "log")
+    before = storage.list("")
+    tables, (error,) = list_tables(storage, ())
+    assert (tables, storage.list("")) == ([], before)
+    assert newest.name in error
+
+
+def test_checkpoint_of_another_version_is_not_rolled_back(storage: LocalDirectory) -> None:
+    save(log := table_log(storage, "t"), 1)
+    path = manifest_path(save(log, 2))
+    path.write_bytes(
+        forged(json.loads(path.read_bytes()) | {"format": "paramserver-checkpoint/99"})
+    )
+    _, (error,) = list_tables(storage, ())
+    assert "rollback" not in error
+    with pytest.raises(BadCheckpoint, match="checkpoint/99"):
+        roll_back(log)
+    assert not log.listing().damaged
