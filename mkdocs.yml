@@ -74,6 +74,7 @@ nav:
       - concepts/scripts.md
       - concepts/sparse-tables.md
       - concepts/checkpoints.md
+      - concepts/deletion.md
       - concepts/data-delivery.md
       - concepts/performance.md
       - concepts/code-walkthrough.md

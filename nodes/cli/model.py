@@ -123,6 +123,8 @@ def predict(
     if output is not None and not output.absolute().parent.is_dir():
         raise UserError(f"--output {output}: directory {output.parent} does not exist")
     data = parse_path(data)
+    if output is not None and output.exists() and os.path.exists(data) and output.samefile(data):
+        raise UserError(f"--output {output}: would overwrite the data: choose another name")
     trained = _load("predict", model, data)
     trained.require_one_prediction_per_row()
     options = trained.input_options(label, header, sql)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         StoredDriver,
         adopt_checkpoint,
     )
-    from paramserver.training.driver.best_model import link, read_validation
+    from paramserver.training.driver.best_model import link, read_validation, set_aside
     from paramserver.training.driver.directory import (
         LOCK_FILE,
         RUNS,

@@ -94,11 +94,14 @@ def test_broken_trackers_cost_one_warning_each(tmp_path: Path) -> None:
     assert not any(word in errors for word in ("Traceback", "Retrying", "hunter2"))
 
 
-def test_tensorboard_discards_the_points_after_a_checkpoint(tmp_path: Path) -> None:
+def test_tensorboard_discards_the_points_after_a_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def points(step: int, loss: float, rewinds: bool = False) -> Points:
         return Points(step, 0.0, {"loss": loss}, rewinds)
 
     TensorBoardWriter(tmp_path, 0).write([points(10, 1), points(20, 1), points(30, 1)])
+    monkeypatch.setattr("time.time_ns", lambda: 10**18)  # the clock is set back
     TensorBoardWriter(tmp_path, 10).write([points(25, 2), points(40, 2), points(40, 3, True)])
     assert read_tensorboard(tmp_path, "loss") == [[10, 1], [25, 2], [40, 3]]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
@@ -17,16 +17,25 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.ranking import scalar_metrics, score_model
 from nodes.builtin.search.records import Trial, is_compared
 from nodes.run import SessionRun, record_outcome
-from paramserver.base import redirect_echo
-from paramserver.checkpoint import BEST_FILE, CHECKPOINTS_DIR, load_latest
-from paramserver.errors import BadCheckpoint, ParamserverError, TryAgain, UserError
+from paramserver.base import echo, redirect_echo
+from paramserver.checkpoint import (
+    BEST_FILE,
+    MODEL_FILE,
+    Checkpoint,
+    has_checkpoints,
+    load_latest,
+    open_log,
+    refuse_remains,
+)
+from paramserver.errors import BadCheckpoint, ParamserverError, StorageFailed, TryAgain, UserError
 from paramserver.monitor import ProgressDisplay
 from paramserver.peer import partition_cores
 from paramserver.scheduler import RunDocument
-from paramserver.training import Event, Result, new_run_name, read_validation
+from paramserver.training import Event, Result, new_run_name, read_validation, set_aside
 from paramserver_kernels.operating_system import allowed_cores, pin
 
 TRIALS_DIR = "trials"
+_MODELS = re.compile(r"\.?(model|best|best-epoch-[0-9.]+)\.safetensors(\.part|\.dense)?")
 
 
 def trial_directory(search: Path, number: int) -> Path:
@@ -35,11 +44,31 @@ def trial_directory(search: Path, number: int) -> Path:
 
 
 def delete_weights(directory: Path) -> None:
-    """Delete a trial's models and checkpoints; its recipe, result and logs stay."""
-    shutil.rmtree(directory / CHECKPOINTS_DIR, ignore_errors=True)
+    """Delete the models and checkpoints that a trial has written; all other files stay."""
+    with contextlib.suppress(StorageFailed):
+        open_log(directory).clear()
     for path in directory.glob("*.safetensors*"):
-        with contextlib.suppress(OSError):
-            path.unlink()
+        if _MODELS.fullmatch(path.name):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+
+def checkpoint_of(directory: Path) -> Checkpoint | None:
+    """Return the checkpoint from which a trial continues, or None if it starts from the beginning.
+
+    A trial with weights but no usable checkpoint starts again, so that the search can go on. Its
+    directory is renamed first, because the user may be able to repair it.
+    """
+    try:
+        return load_latest(directory)
+    except BadCheckpoint as error:
+        with contextlib.suppress(BadCheckpoint):
+            refuse_remains(directory, foreign=True)
+            if not has_checkpoints(directory) and not (directory / MODEL_FILE).exists():
+                return None
+        renamed = set_aside(directory, f"{directory.name}-damaged")
+        echo(f"trial {directory.name} starts again, and its files are now in {renamed} ({error})")
+        return None
 
 
 def place(recipe: Recipe, slot: int, slots: int) -> tuple[Recipe, set[int]]:
@@ -101,11 +130,7 @@ class Attempt(ProgressDisplay):
 
     def __post_init__(self) -> None:
         trial, recipe, directory = self.trial, self.recipe, self.directory
-        try:
-            checkpoint = load_latest(directory)
-        except BadCheckpoint:
-            checkpoint = None
-            delete_weights(directory)
+        checkpoint = checkpoint_of(directory)
         name = new_run_name(f"{recipe.name[:48]}-trial{trial.number}")
         self._result = Result(checkpoint.spec.name if checkpoint else name, recipe.name)
         self._session = TrainingSession(self._result, output=directory, checkpoint=checkpoint)

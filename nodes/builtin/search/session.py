@@ -88,12 +88,18 @@ class SearchSession:
         self._prepared: tuple[Settings, TrialRecipes] | None = None
 
     def check_unused(self) -> None:
-        """Raise `UserError` if the directory holds a search; call this before writing to it."""
+        """Raise `UserError` if the directory holds a search, or files that a search would replace.
+
+        Call this before writing to it.
+        """
         if self._journal.path.exists() or (self.directory / TRIALS_DIR).exists():
             raise UserError(
                 f"{self.directory} holds another search: choose another --output, or continue "
                 f"with --resume {shlex.quote(str(self.directory))}"
             )
+        for name in (BEST_FILE, BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE, RESULT_FILE):
+            if (path := self.directory / name).exists():
+                raise UserError(f"{path} would be overwritten: choose another --output")
 
     def create(
         self,

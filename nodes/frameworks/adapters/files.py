@@ -7,7 +7,6 @@ import hashlib
 import io
 import os
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -74,9 +73,9 @@ def staged(directory: str | os.PathLike[str]) -> Iterator[Path]:
         NotReady: Another worker has become the main one, while this one was frozen.
     """
     (target := Path(directory)).mkdir(parents=True, exist_ok=True)
-    for left in target.glob(f"{_PREFIX}*"):
+    for left in target.glob(_PREFIX + 16 * "[0-9a-f]"):
         shutil.rmtree(left, ignore_errors=True)
-    work = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=target))
+    (work := target / f"{_PREFIX}{os.urandom(8).hex()}").mkdir()
     try:
         new, old = work / "new", work / "old"
         new.mkdir()

@@ -324,10 +324,18 @@ class _StagingTrainer(Trainer):
         if args.push_to_hub:
             self._push_from_checkpoint(str(path))
         if (args.save_total_limit or 0) > 0:
-            ordered = sort_checkpoints(args.output_dir, use_mtime=True, best_model_checkpoint=best)
+            # By step: the clocks of successive main workers may disagree, or be set back.
+            found = sort_checkpoints(args.output_dir, use_mtime=False, best_model_checkpoint=best)
+            ordered = [one for one in found if _is_written_by(one, state.global_step)]
             for old in ordered[: -args.save_total_limit]:
                 if Path(old) not in (path, best and Path(best)):
                     remove(old)
+
+
+def _is_written_by(folder: str, step: int) -> bool:
+    """Return False for a user's copy of a checkpoint, and for that of a run that has got further."""
+    number = Path(folder).name.removeprefix(f"{PREFIX_CHECKPOINT_DIR}-")
+    return number.isdecimal() and int(number) <= step
 
 
 def _checkpoint_path(trainer: Any) -> Path:

@@ -50,7 +50,9 @@ class StateService:
         self._writing = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
-        for stale in self.folder.parent.glob(f"{PREFIX}*"):  # of a driver that was killed
+        for stale in self.folder.parent.glob(
+            PREFIX + 16 * "[0-9a-f]"
+        ):  # of a driver that was killed
             shutil.rmtree(stale, ignore_errors=True)
         with self._storage():
             self.folder.mkdir()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,6 +12,8 @@ from typing import Any
 
 from paramserver.base import import_optional
 from paramserver.monitor.tracking.curves import Points
+
+_FILE_NAME = re.compile(r"events\.out\.tfevents\.([0-9]{10})\.([0-9]{9})\.")
 
 
 class TensorBoardWriter:
@@ -42,8 +45,7 @@ class TensorBoardWriter:
         events = []
         if path is None:
             self._directory.mkdir(parents=True, exist_ok=True)
-            seconds, nanoseconds = divmod(time.time_ns(), 10**9)  # files are read in name order
-            path = self._directory / f"events.out.tfevents.{seconds}.{nanoseconds:09}.{os.getpid()}"
+            path = self._new_path()
             events.append(self._proto.Event(wall_time=batch[0].time, file_version="brain.Event:2"))
             events.append(self._restart(self._steps + 1, batch[0].time))
         for points in batch:
@@ -63,6 +65,13 @@ class TensorBoardWriter:
 
     def finish(self, status: str) -> None:
         """Do nothing: TensorBoard has no status, and the file is closed after each write."""
+
+    def _new_path(self) -> Path:
+        """Return a path that sorts last even if the clock was set back: files are read by name."""
+        names = (_FILE_NAME.match(path.name) for path in self._directory.iterdir())
+        later = [int(name[1] + name[2]) + 1 for name in names if name]
+        seconds, nanoseconds = divmod(max([time.time_ns(), *later]), 10**9)
+        return self._directory / f"events.out.tfevents.{seconds:010}.{nanoseconds:09}.{os.getpid()}"
 
     def _restart(self, step: int, when: float) -> Any:
         """Return the event that makes readers discard the earlier points from ``step`` on."""

@@ -7,7 +7,6 @@ import contextlib
 import logging
 import math
 import os
-import shutil
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -70,11 +69,15 @@ def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
     """
     if not (path := directory / MANIFEST_FILE).exists():
         return None
+    names = [path.name]
     try:
-        manifest = run_log.add_copy(decode_manifest(path.read_bytes()), path.parent)
+        names += (manifest := decode_manifest(path.read_bytes())).files
+        return run_log.add_copy(manifest, path.parent)
     finally:
-        shutil.rmtree(path.parent)
-    return manifest
+        for name in names:  # a user's directory may have a folder of this name, with other files
+            (path.parent / name).unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            path.parent.rmdir()
 
 
 class RunWriter:

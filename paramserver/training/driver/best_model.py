@@ -9,6 +9,7 @@ so it is pinned under a second name, `PINNED_FILE`, until then.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import os
 import shutil
@@ -63,6 +64,8 @@ def link_best(validation: object, directory: Path, target: Path) -> None:
 def link(source: Path, target: Path) -> None:
     """Hard-link ``target`` to ``source``, or copy it; do nothing if ``source`` does not exist.
 
+    An existing ``target`` is replaced by a copy, atomically.
+
     Raises:
         NotReady: The copy failed.
     """
@@ -71,7 +74,7 @@ def link(source: Path, target: Path) -> None:
             os.link(source, target)
         except FileNotFoundError:
             raise
-        except OSError:  # the file system has no hard links
+        except OSError:  # the target exists, or the file system has no hard links
             with source.open("rb") as original, open_atomic(target) as copy:
                 shutil.copyfileobj(original, copy)
 
@@ -105,5 +108,14 @@ def set_best_aside(directory: Path) -> None:
     if (path := directory / BEST_FILE).exists():
         found = read_validation(path)
         epoch = f"epoch-{found['epoch']}" if found is not None else "unknown"
-        renamed = path.rename(directory / f"best-{epoch}.safetensors")
+        renamed = set_aside(path, f"best-{epoch}", path.suffix)
         echo(f"{path} is damaged or belongs to an abandoned attempt: renamed to {renamed.name}")
+
+
+def set_aside(path: Path, stem: str, suffix: str = "") -> Path:
+    """Rename a file or a folder in its directory, and return its new path. Nothing is replaced.
+
+    The new name is ``stem`` and ``suffix``, with a number between them if that name is taken.
+    """
+    names = (f"{stem}{f'.{number}' if number else ''}{suffix}" for number in itertools.count())
+    return path.rename(next(p for p in map(path.with_name, names) if not os.path.lexists(p)))

@@ -414,7 +414,6 @@ class RunSaver:
         """
         best, model = self._output / BEST_FILE, self._output / MODEL_FILE
         if (validation := best_model.read_validation(best)) is not None:
-            model.unlink(missing_ok=True)  # it may be a hard link to another model
             best_model.link(best, model)
             result.model_file = str(model)
             return f"the best model, from epoch {validation['epoch']}"

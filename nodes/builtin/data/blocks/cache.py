@@ -213,7 +213,8 @@ class Cache:
                     excess -= size
             stamp.touch()
             for link in (self.directory / "sources").iterdir():
-                if link.is_symlink() and not link.exists():
+                is_own = link.is_symlink() and link.readlink().parts[:2] == ("..", "datasets")
+                if is_own and not link.exists():
                     link.unlink()
         return excess <= 0
 

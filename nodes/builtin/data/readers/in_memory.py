@@ -122,12 +122,15 @@ def is_pair(item: object) -> bool:
 def writing(path: Path) -> Iterator[None]:
     """Wrap the writing of a file, and delete the incomplete file if an error occurs.
 
-    An `OSError` is raised again as `NotReady`, with advice for the user.
+    A file that was there before is kept. An `OSError` is raised again as `NotReady`, with advice for
+    the user.
     """
+    is_new = not os.path.lexists(path)
     try:
         yield
     except BaseException as error:
-        path.unlink(missing_ok=True)
+        if is_new:
+            path.unlink(missing_ok=True)
         if isinstance(error, OSError):
             raise NotReady(
                 f"cannot write {path}: {error.strerror}: check the free space and permissions"

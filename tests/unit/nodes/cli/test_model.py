@@ -10,6 +10,7 @@ import pytest
 from nodes.cli.model import evaluate, generate, predict
 from nodes.errors import ModelError
 from paramserver.errors import UserError
+from tests.harness.command import error_line, run_in_process
 
 
 def test_swapped_arguments_suggest_the_correct_command(
@@ -51,3 +52,9 @@ def test_recipe_as_model_suggests_the_latest_run(
     for given in ("digits", "digits.toml"):
         with pytest.raises(UserError, match="its latest run is runs/digits-20260101-000000-0000$"):
             evaluate(Path(given))
+
+
+def test_predictions_do_not_replace_their_data(tmp_path: Path) -> None:
+    (data := tmp_path / "new.csv").write_text("a,b\n1,2\n")
+    done = run_in_process("paramserver", "predict", "run", "new.csv", "-o", str(data), cwd=tmp_path)
+    assert "would overwrite the data" in error_line(done, 2)

@@ -21,14 +21,14 @@ def write(path: Path) -> None:
 
 
 def test_entries_replace_their_namesakes_once_all_are_written(tmp_path: Path) -> None:
-    for name in ("kept", "checkpoint/old", ".partial-of-a-dead-worker/half"):
+    for name in (".partial-kept/x", "checkpoint/old", ".partial-0123456789abcdef/half"):
         write(tmp_path / name)
     with staged(tmp_path) as new:
         write(new / "checkpoint/new")
         assert names(tmp_path / "checkpoint") == ["old"]
-    assert names(tmp_path) == ["checkpoint", "checkpoint/new", "kept"]
+    assert names(tmp_path) == [".partial-kept", ".partial-kept/x", "checkpoint", "checkpoint/new"]
     remove(tmp_path / "checkpoint")
-    assert names(tmp_path) == ["kept"]
+    assert names(tmp_path) == [".partial-kept", ".partial-kept/x"]
 
 
 def test_a_worker_that_was_frozen_publishes_nothing(tmp_path: Path) -> None:

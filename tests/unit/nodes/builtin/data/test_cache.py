@@ -176,3 +176,12 @@ def test_directories_of_the_user_are_never_evicted(datasets: Path) -> None:
         file.write_text("a,b")
     Cache(datasets.parent, limit=1).make_room(100)
     assert all(file.exists() for file in files)
+
+
+def test_only_the_dangling_links_of_the_cache_are_deleted(datasets: Path) -> None:
+    cache = Cache(datasets.parent, limit=1)
+    cache.hold(digest := "a" * 64).release()
+    cache.remember("key", digest, b"record")
+    (mine := cache.directory / "sources/images").symlink_to("/not/mounted")
+    cache.make_room(100)
+    assert [*mine.parent.iterdir()] == [mine]

@@ -2,6 +2,7 @@ import contextlib
 import os
 import struct
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +10,10 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.builtin.data.arrays.saving import write_arrays
+from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.readers import decompression
 from nodes.errors import DataError
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, UserError
 from tests.harness.tables import read_inputs
 
 X = np.arange(60, dtype=np.float64).reshape(20, 3)
@@ -294,6 +295,16 @@ def test_existing_file_is_not_overwritten(path: Path) -> None:
     path.write_text("precious")
     with pytest.raises(UserError, match=rf"{path} already exists"):
         write_arrays((X, Y), path)
+    assert path.read_text() == "precious"
+
+
+def test_a_file_that_appears_during_a_long_stream_is_kept(path: Path) -> None:
+    def batches() -> Iterator[object]:
+        yield X, Y
+        path.write_text("precious")
+
+    with pytest.raises(NotReady, match="File exists"):
+        write_minibatches(batches(), path)
     assert path.read_text() == "precious"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -72,3 +73,11 @@ async def test_a_state_is_committed_once_and_served_to_its_joiners(
                 with pytest.raises(BadMessage, match="damaged"):
                     await transfer
     assert not service.folder.exists()
+
+
+async def test_only_the_state_folders_of_killed_drivers_are_deleted(tmp_path: Path) -> None:
+    StateService(tmp_path).folder.mkdir()
+    (mine := tmp_path / ".states-of-mine").mkdir()
+    async with StateService(tmp_path):
+        pass
+    assert os.listdir(tmp_path) == [mine.name]

@@ -25,6 +25,7 @@ from paramserver.training.driver.best_model import (
     pin_best,
     read_validation,
     restore_best,
+    set_best_aside,
 )
 from tests.harness.checkpoints import DAMAGE, save
 
@@ -135,3 +136,10 @@ def test_flipped_bit_in_the_directory_is_repaired_from_the_checkpoint(
     (tmp_path / output).mkdir(exist_ok=True)
     restore_best(saved, tmp_path / output)
     assert (tmp_path / output / BEST_FILE).read_bytes() == intact
+
+
+def test_setting_a_best_model_aside_replaces_no_earlier_one(tmp_path: Path) -> None:
+    for content in (b"first", b"second", b"third"):
+        (tmp_path / BEST_FILE).write_bytes(content)
+        set_best_aside(tmp_path)
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {b"first", b"second", b"third"}
