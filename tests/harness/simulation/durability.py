@@ -158,8 +158,9 @@ class DurableScenario:
             SMALL_PARTS if rows and random.random() < 0.5 else (),
         )
         faults = [*scenario.faults]
-        # Pushes are refused by only some slices if there are several, and a dense step never is.
-        if scenario.slices > 1 and (rows or scenario.mode != "bsp") and random.random() < 0.5:
+        # A shard refuses a request as a whole, and a refused dense step stops its table for good.
+        is_spread = scenario.slices > 1 and scenario.shards > 1
+        if is_spread and (rows or scenario.mode != "bsp") and random.random() < 0.8:
             faults.insert(random.randint(0, len(faults)), "refuse")
         return replace(scenario, faults=tuple(faults))
 
