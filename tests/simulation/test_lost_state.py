@@ -11,7 +11,8 @@ import pytest
 
 from paramserver.client.table import TableClient
 from paramserver.cluster.history import initial_map
-from paramserver.errors import RolledBack, UnknownTable, WrongCluster
+from paramserver.errors import RolledBack, TryAgain, UnknownTable, WrongCluster
+from paramserver.peer.watchdog import watch_coordinator
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.loop import SimulatedLoop
@@ -121,6 +122,19 @@ def test_late_shards_keep_their_table(durable: bool, disk: bool) -> None:
         assert not world.problems()
 
     play(script, LostStateScenario(durable=durable, disk=disk, replicas=2))
+
+
+def test_shard_with_a_table_outlasts_the_recovery_timeout() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        spare = world.add_shard()  # the table has too few slices to need it
+        peers = [await member.running() for member in (world.shards[0], spare)]
+        world.cluster.host.crash(silently=False)
+        holder, idle = (asyncio.create_task(watch_coordinator(peer)) for peer in peers)
+        await asyncio.sleep(LATE)
+        assert isinstance(idle.exception(), TryAgain)
+        assert not holder.done()
+
+    play(script, LostStateScenario(shards=3, replicas=1))
 
 
 def test_late_last_replica_is_not_replaced_by_a_checkpoint() -> None:
@@ -291,11 +305,13 @@ def test_table_is_restored_on_new_machines_once_the_old_ones_stay_silent() -> No
     async def script(world: World, table: TableClient) -> None:
         await table.checkpoint()
         cluster_id, world.cluster.state = world.map.cluster_id, MemoryDirectory()
+        assert world.cluster.storage is not None
+        world.cluster.storage.write("shards/notes.json", b"mine")
         await restart_all(world, silently=True)
         assert await world.read("t") == {1.0}
         assert world.map.cluster_id == cluster_id
         await asyncio.sleep(1)
-        assert world.cluster.storage is not None
-        assert len(world.cluster.storage.list("shards")) == 1
+        _, notes = sorted(world.cluster.storage.list("shards"))
+        assert notes == "shards/notes.json"
 
     play(script, LostStateScenario(durable=True))

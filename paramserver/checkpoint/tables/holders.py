@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -40,7 +41,7 @@ _RECORD = TypeAdapter(Holder)
 def list_holders(storage: Directory) -> list[Holder]:
     """Return the records of all shards. A damaged record is skipped; a live shard will renew it."""
     holders = []
-    for key in sorted(storage.list(ROOT)):
+    for key in _keys(storage):
         with contextlib.suppress(ValidationError):
             holders.append(_RECORD.validate_json(storage.read(key, MAX_RECORD_BYTES) or b""))
     return holders
@@ -50,8 +51,12 @@ def _key(shard: PeerId) -> str:
     return f"{ROOT}/{xxhash.xxh3_64_hexdigest(repr(shard).encode())}.json"
 
 
+def _keys(storage: Directory) -> list[str]:
+    return sorted(key for key in storage.list(ROOT) if re.fullmatch(r"\w+/[0-9a-f]{16}\.json", key))
+
+
 def _delete_all_but(storage: Directory, shards: Collection[PeerId]) -> None:
-    storage.delete(sorted(storage.list(ROOT).keys() - {*map(_key, shards)}))
+    storage.delete(sorted({*_keys(storage)} - {*map(_key, shards)}))
 
 
 @dataclass(eq=False, repr=False)
