@@ -34,6 +34,7 @@
     │   ├── ShardFull                  exit 3
     │   ├── StaleSequence
     │   ├── StepNotOpen
+    │   ├── StepGone
     │   ├── ShadowLost
     │   ├── WrongAttempt
     │   ├── TableExists
@@ -243,6 +244,13 @@ class StepNotOpen(Rejected):
     """A request is for a BSP step that a slice has not reached, as happens after a failover.
 
     ``detail["step"]`` is the step that the slice is at.
+    """
+
+
+class StepGone(Rejected):
+    """A pull names a BSP step whose weights the shards no longer have.
+
+    ``detail["step"]`` is the newest step that the pull has found.
     """
 
 

@@ -10,6 +10,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     routing, retry    send a request to the slices' primaries, and retry it after a failure
     steps             pushes the partial sums of a BSP step, and waits for the step
+    versions          makes a pull of a BSP table return one step from all slices
     rows              pulls rows, and lays out the rows of a push
     checkpoints       requests a table's checkpoint, and waits for a restore
     operator          administrative requests, such as stopping a run or draining a peer

@@ -30,10 +30,12 @@ class PulledRows:
     Attributes:
         weights: For each sparse table, float32 [keys, dim].
         versions: The oldest version that was read of each slice, by slice index.
+        steps: The BSP steps of all versions that were read.
     """
 
     weights: list[Floats]
     versions: dict[int, SliceVersion]
+    steps: set[int]
 
 
 async def pull_rows(
@@ -42,8 +44,7 @@ async def pull_rows(
     """Pull rows from a table's sparse tables.
 
     ``keys`` has an array of distinct, ascending keys for each sparse table. See `PullRows` for the
-    options. A large pull takes several requests per shard, and an SSP or ASP table may change between
-    them.
+    options. A large pull takes several requests per shard, and the table may change between them.
 
     Raises:
         RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
@@ -53,7 +54,7 @@ async def pull_rows(
     dims = [rows.dim for _, rows in spec.sparse_tables]
     offsets = [slice_offsets(own, spec.slices) for own in keys]
     weights = [np.empty((len(own), dim), np.float32) for own, dim in zip(keys, dims, strict=True)]
-    pulled = PulledRows(weights, {})
+    pulled = PulledRows(weights, {}, set())
 
     async def send(call: GroupCall) -> None:
         group = call.group
@@ -77,6 +78,7 @@ async def pull_rows(
             for index, version in zip(group.indices, reply.versions, strict=True):
                 if step is not None or not i:  # a later request may have missed the step
                     pulled.versions[index] = version
+                pulled.steps.add(version.step)
             call.retry.deadline.restart()
 
     await router.send_to_all(send)

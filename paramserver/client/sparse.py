@@ -11,6 +11,7 @@ from paramserver.base import Floats
 from paramserver.client.results import PushResult
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, check_integer, to_numpy
+from paramserver.client.versions import read_one_step
 from paramserver.config import (
     LIBRARY_ROWS,
     Ids,
@@ -122,9 +123,11 @@ class SparseTableClient:
     async def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
         """Pull the rows with the given ids. Pulling an id that has no row does not create a row.
 
+        In BSP, all rows are those of one step. Otherwise, each row is one version of that row.
+
         Args:
             ids: Integers of any shape; they may repeat.
-            step: In BSP, wait until this step has started, that is, all earlier steps are complete.
+            step: In BSP, return the rows from which this step starts; see `TableClient.pull`.
             training: If True, an id without a row reads as the value that its first push will start
                 from, or as zeros while it awaits admission. If False, it always reads as zeros.
 
@@ -134,6 +137,7 @@ class SparseTableClient:
         Raises:
             UserError: ``ids`` are not 64-bit integers.
             RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
+            StepGone: The shards no longer have the rows of ``step``.
             UnknownTable: The table was dropped.
         """
         array = as_ids(self.name, ids)
@@ -141,8 +145,16 @@ class SparseTableClient:
         if 0 < len(keys) == array.size <= MAX_REMEMBERED_IDS:
             self._last_pull = array.tobytes(), keys, positions
         step = check_integer(step) if step is not None else None
-        pulled = await self._table.pull_rows([keys], step=step, zeros=not training)
-        return pulled.weights[0].take(positions, axis=0).reshape(*array.shape, self.dim)
+        weights: list[Floats] = []
+
+        async def read(step: int | None) -> set[int]:
+            weights.clear()
+            pulled = await self._table.pull_rows([keys], step=step, zeros=not training)
+            weights.extend(pulled.weights)
+            return pulled.steps
+
+        await read_one_step(self._table.router, read, step)
+        return weights[0].take(positions, axis=0).reshape(*array.shape, self.dim)
 
     async def push(
         self,

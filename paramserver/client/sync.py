@@ -202,10 +202,11 @@ class SyncTable(_SyncHandle[TableClient]):
         return self._table.size
 
     def pull(self, *, step: int | None = None) -> Any:
-        """Pull the current weights.
+        """Pull the current weights, or those of a BSP step. In BSP, all weights are of one step.
 
         Args:
-            step: In BSP, block until this step has started, that is, all earlier steps are complete.
+            step: In BSP, return exactly the weights from which this step starts, and block until all
+                earlier steps are complete; see `TableClient.pull`.
 
         Returns:
             New float32 arrays, with the structure and shapes that the table was created with.
@@ -213,6 +214,7 @@ class SyncTable(_SyncHandle[TableClient]):
         Raises:
             DeadlineExceeded: A shard did not respond, had no weights, or did not reach ``step`` in
                 time.
+            StepGone: The shards no longer have the weights of ``step``.
             UnknownTable: The table was dropped.
         """
         return self._client.call(self._table.pull(step=step))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -20,6 +21,7 @@ from paramserver.client.rows import PulledRows, RowPayload, pull_rows
 from paramserver.client.steps import PartialSum, StepPush, body_for
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
+from paramserver.client.versions import read_one_step
 from paramserver.config import MAX_RATE, Keys, Rows, TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
@@ -85,7 +87,7 @@ class TableClient:
 
     @property
     def step(self) -> int:
-        """The BSP step that the table was at in the last `pull`; all earlier steps are complete.
+        """The BSP step whose weights the last `pull` has returned; all earlier steps are complete.
 
         A restarted worker should resume at this step.
 
@@ -131,10 +133,15 @@ class TableClient:
     # Pulls
 
     async def pull(self, *, step: int | None = None) -> Any:
-        """Pull the current weights.
+        """Pull the current weights, or those of a BSP step.
+
+        In BSP, all weights are those of one step, which `step` then names. Otherwise each slice is one
+        version, but a push that is in progress may be in only some of the slices.
 
         Args:
-            step: In BSP, wait until this step has started, that is, all earlier steps are complete.
+            step: In BSP, return exactly the weights from which this step starts, and wait until all
+                earlier steps are complete. The shards keep them until the step has completed, and
+                perhaps until the next one has.
 
         Returns:
             The weights, with the structure and shapes that the table was created with. The arrays are
@@ -143,11 +150,18 @@ class TableClient:
         Raises:
             DeadlineExceeded: A primary did not respond, had no weights or no read lease, or did not
                 reach ``step`` within the timeout.
+            StepGone: The shards no longer have the weights of ``step``.
             UnknownTable: The table was dropped.
         """
         spec = self._spec
         buffer = PulledTable(spec)
         step = check_integer(step) if step is not None else None
+        await read_one_step(self.router, partial(self._read, buffer), step)
+        self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
+        return unflatten(spec, buffer.weights)
+
+    async def _read(self, buffer: PulledTable, step: int | None) -> list[int]:
+        """Pull every slice once, and return the step of each; raises like `pull`."""
         try:
             ready = await self.pull_into(buffer, step=step, timeout=self.router.timeout)
         except DeadlineExceeded as error:
@@ -158,8 +172,8 @@ class TableClient:
             raise DeadlineExceeded(
                 f"after {self.router.timeout:g} s table {self.name!r} {buffer.not_ready}"
             )
-        self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
-        return unflatten(spec, buffer.weights)
+        steps: list[int] = buffer.steps.tolist()
+        return steps
 
     async def pull_into(
         self,

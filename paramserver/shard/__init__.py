@@ -10,6 +10,7 @@ which handles pulls and pushes, and then read `slice`.
     slice               a slice's replicated state, and what its primary adds to that
     applier, jobs       the queue that runs work in order, and the arithmetic that it runs
     dedup               the detection of retried pushes, and the fencing of evicted workers
+    holds               the BSP steps that are kept readable for pulls in progress
     pinning, loading    the snapshot of a slice for a checkpoint, and the loading of one
     memory              the allocation and reuse of arrays, and the rule of who owns them
     dense/              updates of dense weights: BSP steps, and SSP and ASP pushes

@@ -20,6 +20,7 @@ FLOAT32_MAX = 3.4028234663852886e38
 MAX_PULL_BYTES = 32 << 20
 """The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
 MAX_LISTED_KEYS = 1 << 17
+MAX_HOLD_SECONDS = 3600.0
 
 Key = Annotated[int, Field(ge=0, lt=1 << 64)]
 Name = Annotated[str, Field(max_length=MAX_NAME)]
@@ -172,6 +173,36 @@ class PullRows(RequestMessage[PullRowsReply]):
     step: Count | None
     zeros: bool = False
     in_step: bool = False
+
+
+@message(85)
+class HeldSteps:
+    """Reply to `HoldStep`: the step that each slice holds for the reader. Empty for `ReleaseStep`."""
+
+    steps: list[Count]
+
+
+@message(84)
+class HoldStep(RequestMessage[HeldSteps]):
+    """Keep the weights and rows of a BSP step readable for ``seconds``; see `paramserver.shard.holds`.
+
+    The reply waits until the slices have reached ``step``, or the long poll times out. A slice that
+    cannot hold that step holds another; see `Slice.hold`. ``reader`` is a random name that identifies
+    the pull. The request replaces whatever these slices held for it.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    step: Count
+    reader: Name
+    seconds: Annotated[Seconds, Field(le=MAX_HOLD_SECONDS)]
+
+
+@message(86)
+class ReleaseStep(RequestMessage[HeldSteps]):
+    """End whatever a shard holds for a ``reader`` of `HoldStep`."""
+
+    reader: Name
 
 
 @message(83)

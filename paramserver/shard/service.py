@@ -36,9 +36,12 @@ from paramserver.shard.compression import service as compressed
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, Staging
+from paramserver.shard.holds import StepHolds
 from paramserver.shard.messages import (
     Evict,
     EvictReply,
+    HeldSteps,
+    HoldStep,
     Initialize,
     InitializeReply,
     ListRows,
@@ -51,6 +54,7 @@ from paramserver.shard.messages import (
     PushReply,
     PushSums,
     PushSumsReply,
+    ReleaseStep,
     RoundRules,
     SliceRef,
     StageSums,
@@ -100,6 +104,7 @@ class Shard:
         self._store = store
         self._wait = wait
         self._bodies = HeldBodies()
+        self._holds = StepHolds()
         applier.published.subscribe(self._apply_unblocked_steps)
 
     def __repr__(self) -> str:
@@ -140,6 +145,7 @@ class Shard:
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
             else:
                 self._store.drop(name)
+        self._holds.release_lost(self._store.tables)
         staging = self._store.staging
         self._store.staging = {
             name: old
@@ -300,6 +306,23 @@ class Shard:
             return Response(*row_requests.list_rows(message, slices[0]))
 
         return self._read(request, table, slices, message.step, read, uncommitted=False)
+
+    @handles(HoldStep)
+    async def _hold_step(self, request: Request[HoldStep]) -> Response:
+        message = request.message
+        table, slices = self._find(request, message.table, message.slices)
+        table.require_steps()
+        reached = partial(replies.has_reached, table, slices, message.step, uncommitted=False)
+        await self._applier.published.until(reached, self._wait, table.name)
+        table, slices = self._find(request, message.table, message.slices)
+        if any(slice_.committed is None for slice_ in slices):
+            raise NotReady(f"table {table.name!r} {replies.why_unreadable(table, slices, None)}")
+        return Response(HeldSteps(self._holds.hold(request, table, slices)))
+
+    @handles(ReleaseStep)
+    def _release_step(self, request: Request[ReleaseStep]) -> Response:
+        self._holds.release(request.message.reader)
+        return Response(HeldSteps([]))
 
     def _read(
         self,

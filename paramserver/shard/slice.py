@@ -13,7 +13,7 @@ from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayBase, ArrayPool, allocate, tracked_view
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
-from paramserver.shard.rows.partition import RowPartition
+from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.vectors.store import Vectors
 
 RETAINED_STEPS = 2
@@ -32,6 +32,8 @@ For example, slice X has applied step 7, so its current weights are those of ste
 applied step 6, and its primary dies before replicating it. Y's backup is at the start of step 6, so
 the workers pull step 6 again. X can serve that pull, because it retains the weights of steps 7 and 6.
 """
+MAX_HELD_STEPS = 4
+"""The number of BSP steps that a slice holds for pulls in progress, beside those that it retains."""
 DEMOTED = -1
 """The chain version that marks a slice which its former primary keeps during a handoff.
 
@@ -55,6 +57,15 @@ class Weights(NamedTuple):
 
     def __repr__(self) -> str:
         return f"<Weights n={self.n} step={self.step} of {self.array.size}>"
+
+
+@dataclass(slots=True)
+class HeldStep:
+    """The weights and rows of a BSP step, which a slice keeps for a number of ``readers``."""
+
+    weights: Weights
+    rows: RowSnapshot | None
+    readers: int = 0
 
 
 @dataclass(slots=True)
@@ -171,6 +182,7 @@ class Slice(SliceState):
         replicated: True if the replication layer sets ``committed``. Otherwise `publish` commits each
             update at once.
         retained_steps: The number of previous BSP steps whose weights are kept.
+        held: The steps that pulls in progress need; see `hold`.
         round: In DiLoCo, the open round, if any.
         past_rounds: The number of examples in each of the latest rounds that this primary applied,
             newest first.
@@ -201,6 +213,7 @@ class Slice(SliceState):
         self.committed: Weights | None = None
         self.replicated = False
         self.retained_steps = 1
+        self.held: dict[int, HeldStep] = {}
         self.round: Round | None = None
         self.past_rounds: tuple[int, ...] = ()
         self.shadows: SliceShadows | None = None
@@ -298,15 +311,42 @@ class Slice(SliceState):
             self.previous.pop()
 
     def version(self, step: int | None, *, uncommitted: bool) -> Weights:
-        """Return the weights of ``step`` if they are retained, otherwise the newest.
+        """Return the weights of ``step`` if they are retained or held, otherwise the newest.
 
         Only committed weights are considered, unless ``uncommitted`` is True.
         """
         version = self.current if uncommitted else self.committed
         assert version is not None
         if step is not None and step < version.step:
+            if step in self.held:
+                return self.held[step].weights
             version = next((old for old in self.previous if old.step == step), version)
         return version
+
+    def hold(self, step: int) -> int:
+        """Keep the committed `version` of ``step`` readable until `release`, and return its step.
+
+        A slice that holds `MAX_HELD_STEPS` other steps offers the newest of those instead, so that any
+        number of readers share a bounded amount of memory.
+        """
+        weights = self.version(step, uncommitted=False)
+        step = weights.step
+        if step not in self.held and len(self.held) >= MAX_HELD_STEPS:
+            step = max(self.held)
+        elif step not in self.held:
+            rows = self.rows.pin(self.n - weights.n) if self.rows is not None else None
+            self.held[step] = HeldStep(weights, rows)
+        self.held[step].readers += 1
+        return step
+
+    def release(self, step: int) -> None:
+        """End one `hold` of ``step``."""
+        held = self.held[step]
+        held.readers -= 1
+        if not held.readers:
+            del self.held[step]
+            if held.rows is not None:
+                held.rows.release()
 
     def writable_state(self) -> tuple[Floats, ...]:
         """Return the optimizer state for an in-place update, copying it first if it is shared.

@@ -222,8 +222,12 @@ class RowPartition:
     def read(self, store: int, keys: Keys, n: int) -> Floats:
         """Return the records of ascending ``keys`` as they were at update count ``n``.
 
-        `log` must still contain all updates since then.
+        `log` must still contain all updates since then, or a snapshot must reach back to ``n``.
         """
+        if n < self.n - len(self.log):
+            return next(one for one in self.snapshots if one.expired_at == n).read_oldest(
+                store, keys
+            )
         self.flush()
         records = self.stores[store].take(self.stores[store].find(keys))
         for age in range(1, self.n - n + 1):
@@ -357,6 +361,7 @@ class RowSnapshot:
         self.partition = partition
         self.n = partition.n
         self.expired_at = self.n - undone
+        self._undone = [partition.log[-age].before for age in range(1, undone + 1)]  # newest first
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
 
     def record(self, before: Iterable[tuple[int, RowBlock]]) -> None:
@@ -394,10 +399,7 @@ class RowSnapshot:
 
         ``keys`` must be distinct and ascending.
         """
-        partition = self.partition
-        records = partition.read(store, keys, partition.n)
-        for block in reversed(self._changes(store)):
-            _undo(keys, records, block)
+        partition, records = self.partition, self._records(store, keys)
         if store < len(partition.tables):
             grace = self.n - self.expired_at
             present = ~lacks_row(partition.tables[store], records, self.n, grace)
@@ -406,6 +408,19 @@ class RowSnapshot:
         return (
             RowBlock(keys, records) if present.all() else RowBlock(keys[present], records[present])
         )
+
+    def read_oldest(self, store: int, keys: Keys) -> Floats:
+        """Return the records of ascending ``keys`` as they were at update count `expired_at`."""
+        records = self._records(store, keys)
+        for before in self._undone:
+            _undo(keys, records, before[store])
+        return records
+
+    def _records(self, store: int, keys: Keys) -> Floats:
+        records = self.partition.read(store, keys, self.partition.n)
+        for block in reversed(self._changes(store)):
+            _undo(keys, records, block)
+        return records
 
     def release(self) -> None:
         """Unpin the version. Idempotent."""
@@ -416,6 +431,7 @@ class RowSnapshot:
                     earlier += own
             del snapshots[position]
             self._undo.clear()
+            self._undone.clear()
 
 
 def _undo(keys: Keys, records: Floats, before: RowBlock) -> None:

@@ -12,6 +12,7 @@ faults        fault injection
 scenario      generates a cluster, a run and a fault schedule from a seed
 slow_network  scenarios with compression or DiLoCo, and the checks of shadows and rounds
 invariants    properties that must hold under any fault
+publishing    checks that a client's pull of a synchronous table returns one version
 replicas      compares the rows of a slice's replicas
 replays       compares the weights that backups store and serve with their primary's
 staging       checks the sums that workers send ahead of their pushes

@@ -50,6 +50,8 @@ class Library:
         sparse: True to use a sparse table.
     """
 
+    MICROBATCHES: int | None = None
+
     def __init__(
         self, cluster: Cluster, *, keeps_a_replica: bool, needs_backups: bool, sparse: bool
     ) -> None:
@@ -120,13 +122,19 @@ class Library:
         if self._sparse:
             sgd = SparseOptimizer(name="sgd", learning_rate=1.0)
             await self._client.create_sparse_table(
-                TABLE, dim=2, optimizer=sgd, init_scale=0.0, slices=SPARSE_SLICES
+                TABLE,
+                dim=2,
+                optimizer=sgd,
+                init_scale=0.0,
+                slices=SPARSE_SLICES,
+                microbatches=self.MICROBATCHES,
             )
         else:
             await self._client.create_table(
                 TABLE,
                 np.zeros(SIZE),
                 optimizer=Optimizer(name="sgd", learning_rate=1.0),
+                microbatches=self.MICROBATCHES,
                 min_slice_bytes=MIN_SLICE_BYTES,
             )
 

@@ -37,6 +37,7 @@ from tests.harness.simulation.lost_state import LostStateScenario, run_lost_stat
 from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.publishing import Publisher
 from tests.harness.simulation.replays import ReplayChecker
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
@@ -243,7 +244,7 @@ async def _run_scenario(
         shard_memory=scenario.shard_memory,
     )
     # The library's table must not be restored where its checks expect it to be lost.
-    if storage and (scenario.keeps_a_replica or not scenario.resizes):
+    if storage and (scenario.keeps_a_replica or not scenario.has_library):
         cluster.storage = MemoryDirectory()
     for member, speed in zip(cluster.members, scenario.speeds, strict=False):
         member.speed = speed
@@ -291,9 +292,9 @@ async def _run_scenario(
     if controls is not None:
         chaos.append(loop.create_task(controls.run(), context=cluster.host.process.context.copy()))
     library, using = None, None
-    if scenario.resizes:
+    if scenario.has_library:
         crashes = any(fault.kind == "crash" for fault in scenario.faults)
-        library = Library(
+        library = (Publisher if scenario.publishes else Library)(
             cluster,
             keeps_a_replica=scenario.keeps_a_replica or not crashes,
             needs_backups=scenario.keeps_a_replica and crashes,

@@ -41,6 +41,12 @@ SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
 RESIZE_EVERY = 11
 """One in this many seeds has late shards, drains, and a client's table."""
+PUBLISH_EVERY = 2 * RESIZE_EVERY
+PUBLISHING_SEEDS = 11, 15, 21
+"""The seeds, modulo `PUBLISH_EVERY`, in which clients pull a synchronous table while it changes.
+
+They include half of the seeds that resize the cluster, and are left out without a second shard.
+"""
 BLOBS_EVERY = 7
 """In one of this many seeds, unless it is fault-free, workers fetch blobs from the driver."""
 CONTROLS_EVERY = 3
@@ -88,6 +94,7 @@ class Scenario:
         bandwidth: Bytes per second that a peer can send; None for no limit.
         stops_after: The step after which the user stops the run, and then resumes it.
         hosts: One letter for the host of each member; by default, all share one.
+        publishes: Whether clients write and pull a synchronous table beside the run.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -108,6 +115,7 @@ class Scenario:
     bandwidth: float | None = None
     stops_after: int | None = None
     hosts: str = ""
+    publishes: bool = False
 
     @property
     def is_fault_free(self) -> bool:
@@ -118,6 +126,11 @@ class Scenario:
     def resizes(self) -> bool:
         """True if shards join late or are drained."""
         return bool(self.joins or self.drains)
+
+    @property
+    def has_library(self) -> bool:
+        """True if clients use a table beside the run."""
+        return self.resizes or self.publishes
 
     @property
     def shards(self) -> int:
@@ -172,6 +185,7 @@ class Scenario:
             + f"; hosts {self.hosts}" * bool(self.hosts)
             + f"; momentum {optimizer.momentum}" * (optimizer.name == "momentum")
             + "; clipped" * optimizer.clips
+            + "; publishes" * self.publishes
             + "; controlled" * self.controlled
             + f"; stops after step {self.stops_after}" * (self.stops_after is not None)
             + f"; diloco {spec.diloco}" * (spec.diloco is not None)
@@ -196,6 +210,8 @@ def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
     may_have_rows = not scenario.spec.uses_solver and scenario.spec.mode == "gradient"
     if may_have_rows and (rng.random() < ROWS_RATE or rows):
         scenario = with_rows(rng, scenario)
+    if seed % PUBLISH_EVERY in PUBLISHING_SEEDS and scenario.shards > 1:
+        scenario = replace(scenario, publishes=not (scenario.shard_memory or scenario.stops_after))
     return with_hosts(rng, scenario)
 
 

@@ -33,8 +33,7 @@ class Shard:
     ) -> Any:
         if isinstance(message, Pull):
             return PullReply(
-                True,
-                [SliceVersion(chain_version, 3, 3 + at) for at, chain_version in message.slices],
+                True, [SliceVersion(chain_version, 3, 3) for _, chain_version in message.slices]
             )
         await elapse(min(message.wait, LONG_POLL))
         return PushSumsReply(False, message.step, 0, message.wait, [], [])
@@ -73,7 +72,7 @@ def test_microbatch_of_an_incomplete_step_times_out() -> None:
         assert runner.run(push()) == pytest.approx(3.0, abs=0.1)
 
 
-def test_step_is_the_minimum_over_slices() -> None:
+def test_step_is_that_of_the_last_pull() -> None:
     client = table(Shard())
     with pytest.raises(UserError, match="pull table 't' first"):
         _ = client.step

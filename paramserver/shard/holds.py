@@ -1,0 +1,77 @@
+"""Keeps the weights of a BSP step readable for a client that is pulling them, while updates go on.
+
+`paramserver.client.versions` explains when a client needs this. A hold copies nothing: weights are
+immutable, and rows are pinned as for a checkpoint. It is not replicated, so a client that loses one in
+a failover asks for another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from paramserver.errors import NotReady
+from paramserver.rpc import Request
+from paramserver.shard.messages import HoldStep
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable
+
+MAX_READERS = 4096
+"""The maximum number of pulls for which a shard holds steps at a time."""
+
+
+@dataclass(slots=True)
+class _Hold:
+    """The step that each slice holds for one pull, and the functions that cancel its expiry."""
+
+    table: ShardTable
+    steps: dict[Slice, int] = field(default_factory=dict)
+    cancels: list[Callable[[], None]] = field(default_factory=list)
+
+
+class StepHolds:
+    """A shard's holds. Each ends when it is released or expires, or when its connection closes."""
+
+    def __init__(self) -> None:
+        self._holds: dict[str, _Hold] = {}  # by reader
+
+    def hold(
+        self, request: Request[HoldStep], table: ShardTable, slices: Sequence[Slice]
+    ) -> list[int]:
+        """Replace what ``slices`` hold for the request's reader; return the step that each now holds.
+
+        Raises:
+            NotReady: The shard has `MAX_READERS` other holds.
+        """
+        message, reader = request.message, request.message.reader
+        if reader not in self._holds and len(self._holds) >= MAX_READERS:
+            raise NotReady(f"a shard of table {table.name!r} serves too many pulls at once: retry")
+        hold = self._holds.setdefault(reader, _Hold(table))
+        for slice_ in slices:
+            if slice_ in hold.steps:
+                slice_.release(hold.steps[slice_])
+            hold.steps[slice_] = slice_.hold(message.step)
+        for cancel in hold.cancels:
+            cancel()
+        release = partial(self.release, reader)
+        timer = asyncio.get_running_loop().call_later(message.seconds, release)
+        hold.cancels = [timer.cancel]
+        hold.cancels.append(request.connection.add_close_callback(release))
+        return [hold.steps[slice_] for slice_ in slices]
+
+    def release(self, reader: str) -> None:
+        """End a reader's hold, if it has one."""
+        if (hold := self._holds.pop(reader, None)) is not None:
+            for slice_, step in hold.steps.items():
+                slice_.release(step)
+            for cancel in hold.cancels:
+                cancel()
+
+    def release_lost(self, tables: dict[str, ShardTable]) -> None:
+        """End the holds on slices that are no longer in ``tables``, so that their memory is freed."""
+        for reader, hold in [*self._holds.items()]:
+            table = hold.table
+            if tables.get(table.name) is not table or not all(map(table.holds, hold.steps)):
+                self.release(reader)
