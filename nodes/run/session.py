@@ -22,7 +22,7 @@ from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
 from paramserver.base import echo, nonblocking_echo
-from paramserver.checkpoint import MODEL_FILE, Checkpoint, MappedRows, RunLog, open_log
+from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
 from paramserver.config import read_secret
 from paramserver.errors import (
@@ -359,6 +359,6 @@ def _require_own_result(path: Path) -> None:
 def _count_rows(model: Path) -> dict[str, int]:
     """Return the number of rows in each sparse table of a model file, if the file is still there."""
     try:
-        return {name: len(rows) for name, rows in MappedRows.open(model).items()}
+        return row_counts(TensorFile(model))
     except BadCheckpoint:
         return {}

@@ -12,8 +12,8 @@ not keep old versions of slices in memory (`paramserver.shard`).
 - `tables` decides when the tables of the client library are checkpointed and restored.
 - `runs` adds the scheduler's state to a run's checkpoints, and exports its models.
 - `storage` gives access to shared folders and object stores.
-- `tensors` reads and writes safetensors files, and `rows` and `row_checksums` store sparse tables in a
-  model file.
+- `tensors` encodes safetensors files, and `tensor_files` reads those that a user may overwrite.
+- `rows` and `row_checksums` store sparse tables in a model file.
 """
 
 from typing import TYPE_CHECKING
@@ -30,7 +30,9 @@ if TYPE_CHECKING:
         add_rows,
         dense_part,
         lookup_rows,
+        row_counts,
         row_tensors,
+        write_rows,
     )
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
     from paramserver.checkpoint.runs.export import ModelExport, export_model
@@ -64,12 +66,10 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.storage.urls import SCHEMES, ObjectUrl, parse_location
     from paramserver.checkpoint.tables.catalog import roll_back
     from paramserver.checkpoint.tables.restorer import Restorer
+    from paramserver.checkpoint.tensor_files import TensorFile, TensorInfo, read_json_metadata
     from paramserver.checkpoint.tensors import (
-        MappedTensors,
-        TensorInfo,
         Tensors,
         encode_tensors,
-        read_json_metadata,
         stream_safetensors,
         view_metadata,
         view_tensors,

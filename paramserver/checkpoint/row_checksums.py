@@ -1,9 +1,11 @@
 """The checksums of a sparse table in a file.
 
-Each page of rows has its own checksum, so that a lookup need not read the whole table.
+Each page of rows has its own checksum, so that a table is written and verified a block at a time.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +24,16 @@ def page_rows(dim: int) -> int:
 def page_count(rows: int, dim: int) -> int:
     """Return the number of pages of a table."""
     return -(-rows // page_rows(dim))
+
+
+def dense_checksum(metadata: Mapping[str, str]) -> int | None:
+    """Return the number that ties rows to their model's dense weights, if those have a checksum.
+
+    Without it, a file that ``scp`` has overwritten up to its rows would be intact in every part, and
+    yet answer with the dense weights of one model and the rows of another.
+    """
+    checksum = metadata.get("checksum")
+    return None if checksum is None else xxhash.xxh3_64_intdigest(checksum.encode(errors="replace"))
 
 
 def page_checksums(block: RowBlock) -> npt.NDArray[np.uint64]:

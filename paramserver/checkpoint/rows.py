@@ -4,17 +4,17 @@ Beside its dense tensors, the file has these for each sparse table:
 
     rows.<name>.keys       uint64 [rows], ascending: `paramserver.config.spec.rows.keys_of` the ids
     rows.<name>.weights    float32 [rows, dim]
-    rows.<name>.checksums  uint64 [pages]: xxh3-64 of a page's weights, seeded with that of its keys.
+    rows.<name>.checksums  uint64 [1 + pages]: xxh3-64 of the metadata's "checksum", or else 0; then
+                           of each page's weights, seeded with that of its keys.
                            Optional: remove it if you edit the rows.
 
-A page consists of as many rows as fit in 8 KiB with their keys, and has at least one row. The checksum
-of a page is verified when the page is first read.
+A page consists of as many rows as fit in 8 KiB with their keys, and has at least one row.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Protocol
 
@@ -22,26 +22,22 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import Floats
-from paramserver.checkpoint.row_checksums import page_checksums, page_count, page_rows
-from paramserver.checkpoint.tensors import (
-    MappedTensors,
-    TensorInfo,
-    TensorWriter,
-    extend_safetensors,
+from paramserver.checkpoint.row_checksums import (
+    dense_checksum,
+    page_checksums,
+    page_count,
+    page_rows,
 )
+from paramserver.checkpoint.tensor_files import TensorCopy, TensorFile, TensorInfo
+from paramserver.checkpoint.tensors import TensorWriter, extend_safetensors, write_safetensors
 from paramserver.config import Ids, Keys, RowBlock, keys_of, slice_offsets
 from paramserver.errors import BadCheckpoint
 
 ROWS_PREFIX = "rows."
 """The start of the names of all row tensors. Readers of dense weights skip those."""
 BLOCK_BYTES = 4 << 20
-CHECKED_KEYS = 256
-"""How many keys, evenly spread, are checked for their order when a file is opened."""
-SMALL_TABLE = 1 << 16
-"""The order of all keys is checked on opening if a table has at most this many rows."""
 
 Positions = npt.NDArray[np.intp]
-_Check = Callable[[Positions], None]
 
 
 def keys_tensor(table: str) -> str:
@@ -64,7 +60,7 @@ def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
     return {
         keys_tensor(table): TensorInfo("U64", (rows,)),
         weights_tensor(table): TensorInfo("F32", (rows, dim)),
-        checksums_tensor(table): TensorInfo("U64", (page_count(rows, dim),)),
+        checksums_tensor(table): TensorInfo("U64", (1 + page_count(rows, dim),)),
     }
 
 
@@ -74,6 +70,8 @@ class RowWriter:
     def __init__(self, writer: TensorWriter, table: str, rows: int, dim: int) -> None:
         self._writer, self._table, self._left = writer, table, rows
         self._partial_page = RowBlock.empty(dim)
+        dense = np.array([dense_checksum(writer.metadata) or 0], np.uint64)
+        writer.append(checksums_tensor(table), dense)
 
     def append(self, block: RowBlock) -> None:
         """Write the next rows; raises like `TensorWriter.append`."""
@@ -88,39 +86,43 @@ class RowWriter:
         self._partial_page = rows.part(end, len(keys))
 
 
-def lookup_rows(keys: Keys, weights: Floats, ids: Ids, check: _Check | None = None) -> Floats:
+def lookup_rows(keys: Keys, weights: Floats, ids: Ids) -> Floats:
     """Return the row of each of the ``ids``, or zeros for an id that has no row.
 
-    The rows are given as ascending ``keys`` and their ``weights``. `_find` describes ``check``.
+    The rows are given as ascending ``keys`` and their ``weights``.
     """
     rows = np.zeros((len(ids), weights.shape[1]), np.float32)
-    found, positions = _find(keys, ids, check)
+    found, positions = _find(keys, ids)
     rows[found] = weights[positions]
     return rows
 
 
-def _find(keys: Keys, ids: Ids, check: _Check | None) -> tuple[Positions, Positions]:
-    """Search for ``ids`` in the ascending ``keys``.
-
-    Returns the indices of the IDs that were found, and their positions in ``keys``. ``check`` is called
-    with the positions on both sides of where each search ended, to verify their checksums. If those
-    keys are intact, the result is right even if other keys are corrupt.
-    """
+def _find(keys: Keys, ids: Ids) -> tuple[Positions, Positions]:
+    """Return the indices of the ``ids`` that are in the ascending ``keys``, and their positions."""
     if not len(keys):
         return np.empty(0, np.intp), np.empty(0, np.intp)
     wanted = keys_of(ids.astype(np.int64, casting="same_kind", copy=False))
     order = np.argsort(wanted)  # searches in ascending order share most of their pages
     wanted = wanted[order]
     positions = np.minimum(np.searchsorted(keys, wanted), len(keys) - 1)
-    if check is not None:
-        check(np.concatenate((positions, np.maximum(positions - 1, 0))))
     found = keys[positions] == wanted
     return order[found], positions[found]
 
 
-class MappedRows:
-    """A sparse table in a model file. It is memory-mapped, so only the rows that are used are read.
+def row_counts(file: TensorFile) -> dict[str, int]:
+    """Return the number of rows in each sparse table of a model file, by name, without reading any."""
+    counts = {
+        tensor.removeprefix(ROWS_PREFIX).rpartition(".")[0]: info.shape[0] if info.shape else 0
+        for tensor, info in file.tensors.items()
+        if tensor.startswith(ROWS_PREFIX) and tensor.endswith((".keys", ".weights"))
+    }
+    return dict(sorted(counts.items()))
 
+
+class MappedRows:
+    """A verified, private copy of a sparse table in a model file. Changes of the file never affect it.
+
+    A large table is memory-mapped from a temporary file, so only the rows that are used take memory.
     Thread-safe. `open` creates it.
 
     Attributes:
@@ -128,125 +130,94 @@ class MappedRows:
         dim: The number of weights in a row.
     """
 
-    def __init__(self, file: MappedTensors, name: str) -> None:
+    def __init__(self, file: TensorFile, name: str, *, writable: bool) -> None:
         keys_name, values_name = keys_tensor(name), weights_tensor(name)
         keys, weights = file.tensors.get(keys_name), file.tensors.get(values_name)
-        self._file, self.name = file, name
+        self._path, self.name = file.path, name
         if weights is None or len(weights.shape) != 2 or not weights.shape[1]:
             raise self._corrupt("its weights are missing, or are not a matrix")
         rows, self.dim = weights.shape
         *expected, checksums = row_tensors(name, rows, self.dim).values()
         if [keys, weights] != expected:
             raise self._corrupt(f"it needs U64 keys [{rows}] and F32 weights")
-        self._keys, self._weights = file.view(keys_name), file.view(values_name)
-        self._check_order(self._keys[:: 1 if rows <= SMALL_TABLE else rows // CHECKED_KEYS])
-        self._checksums, self._checked = None, np.zeros(checksums.shape, np.bool_)
-        if checksums_tensor(name) in file.tensors:
-            if file.tensors[checksums_tensor(name)] != checksums:
-                raise self._corrupt(f"it needs U64 checksums {[*checksums.shape]}")
-            self._checksums = file.view(checksums_tensor(name))
+        if file.tensors.get(checksums_tensor(name), checksums) != checksums:
+            raise self._corrupt(f"it needs U64 checksums {[*checksums.shape]}")
+        self._keys = TensorCopy(file, keys_name, writable=writable)
+        self._weights = TensorCopy(file, values_name, writable=writable)
+        self._verify(file)
 
     @classmethod
-    def open(cls, path: Path, *, writable: bool = False) -> dict[str, MappedRows]:
-        """Map the sparse tables of a model file.
+    def open(cls, file: TensorFile, *, writable: bool = False) -> dict[str, MappedRows]:
+        """Copy and verify the sparse tables of a model file.
 
         Args:
-            path: A safetensors file.
-            writable: Makes `arrays` copy-on-write instead of read-only.
+            file: A safetensors file.
+            writable: Makes `arrays` writable instead of read-only.
 
         Returns:
             The sparse tables by name; empty if the model is dense.
 
         Raises:
-            BadCheckpoint: The file cannot be read, or its row tensors are malformed.
+            BadCheckpoint: The file cannot be read or has changed, or its row tensors are corrupt.
+            NotReady: The temporary directory has no room for a copy.
         """
-        file = MappedTensors(path, writable=writable)
-        names = {
-            tensor.removeprefix(ROWS_PREFIX).rpartition(".")[0]
-            for tensor in file.tensors
-            if tensor.startswith(ROWS_PREFIX) and tensor.endswith((".keys", ".weights"))
-        }
-        return {n: cls(file, n) for n in sorted(names)}
+        return {name: cls(file, name, writable=writable) for name in row_counts(file)}
 
     def __len__(self) -> int:
         """Return the number of stored rows."""
-        return len(self._keys)
+        return len(self._keys.array)
 
     def lookup(self, ids: Ids) -> Floats:
-        """Return the rows of ``ids``, shape [n], as float32 [n, dim]; zeros for ids without a row.
-
-        Raises:
-            BadCheckpoint: One of these rows contains NaN or infinity, or its page is corrupt.
-        """
-        return self._check_finite(lookup_rows(self._keys, self._weights, ids, self._check_rows))
+        """Return the rows of ``ids``, shape [n], as float32 [n, dim]; zeros for ids without a row."""
+        return lookup_rows(*self.arrays, ids)
 
     def contains(self, ids: Ids) -> npt.NDArray[np.bool_]:
         """Return a mask [n] of the ``ids`` [n] that have a row."""
         mask = np.zeros(len(ids), np.bool_)
-        mask[_find(self._keys, ids, self._check_rows)[0]] = True
+        mask[_find(self._keys.array, ids)[0]] = True
         return mask
 
     @property
     def arrays(self) -> tuple[Keys, Floats]:
-        """The mapped keys, uint64 [rows], and weights, float32 [rows, dim]; see `verify`."""
-        return self._keys, self._weights
-
-    def verify(self) -> None:
-        """Check all checksums, for a caller that uses the `arrays`; raises as `read`."""
-        for _ in self.blocks() if self._checksums is not None else ():
-            pass
+        """The keys, uint64 [rows], and the weights, float32 [rows, dim]."""
+        return self._keys.array, self._weights.array
 
     def offsets(self, slices: int) -> list[int]:
         """Return the boundaries that split the sorted rows among a table's ``slices`` slices."""
-        return slice_offsets(self._keys, slices)
+        return slice_offsets(self._keys.array, slices)
 
     def read(self, start: int, stop: int) -> RowBlock:
-        """Return a copy of the rows at positions ``[start, stop)`` in the order of their keys.
-
-        Raises:
-            BadCheckpoint: The keys do not ascend, a row contains NaN or infinity, or a page is corrupt.
-        """
-        size = page_rows(self.dim)
-        first = max(start - 1, 0) // size * size  # the order must hold between blocks too
-        last = min(-(-stop // size) * size, len(self))
-        keys = self._file.read(keys_tensor(self.name), first, last)
-        self._check_order(keys)
-        weights = self._file.read(weights_tensor(self.name), first, last)
-        pages = RowBlock(keys, self._check_finite(weights))
-        self._check_pages(first // size, pages)
-        return pages.part(start - first, stop - first)
+        """Return a copy of the rows at positions ``[start, stop)`` in the order of their keys."""
+        return RowBlock(self._keys.read(start, stop), self._weights.read(start, stop))
 
     def blocks(self) -> Iterator[RowBlock]:
-        """Yield all rows in the order of their keys, a few megabytes at a time; raises as `read`."""
-        count = max(BLOCK_BYTES // (8 + 4 * self.dim), 1)
+        """Yield all rows in the order of their keys, in whole pages, a few megabytes at a time."""
+        page = page_rows(self.dim)
+        count = page * max(BLOCK_BYTES // (page * (8 + 4 * self.dim)), 1)
         for start in range(0, len(self), count):
             yield self.read(start, min(start + count, len(self)))
 
-    def _check_rows(self, positions: Positions) -> None:
-        if self._checksums is not None:
-            size = page_rows(self.dim)
-            pages, rows = positions // size, RowBlock(self._keys, self._weights)
-            for page in np.unique(pages[~self._checked[pages]]).tolist():
-                self._check_pages(page, rows.part(page * size, (page + 1) * size))
-
-    def _check_pages(self, first: int, pages: RowBlock) -> None:
-        if self._checksums is not None:
-            found = page_checksums(pages)
-            if (found != self._checksums[first : first + len(found)]).any():
-                raise self._corrupt("checksum mismatch")
-            self._checked[first : first + len(found)] = True
-
-    def _check_order(self, keys: Keys) -> None:
-        if not (keys[1:] > keys[:-1]).all():
-            raise self._corrupt("its keys do not ascend")
-
-    def _check_finite(self, rows: Floats) -> Floats:
-        if not np.isfinite(rows).all():
-            raise self._corrupt("it contains NaN or infinity")
-        return rows
+    def _verify(self, file: TensorFile) -> None:
+        name, last = checksums_tensor(self.name), np.empty(0, np.uint64)
+        checksums, position = file.read(name) if name in file.tensors else None, 1
+        if checksums is not None and dense_checksum(file.metadata) not in (None, int(checksums[0])):
+            raise self._corrupt(
+                "it belongs to another model; was the file only partly overwritten?"
+            )
+        for block in self.blocks():
+            keys, last = np.concatenate((last, block.keys)), block.keys[-1:]
+            if not (keys[1:] > keys[:-1]).all():
+                raise self._corrupt("its keys do not ascend")
+            if not np.isfinite(block.values).all():
+                raise self._corrupt("it contains NaN or infinity")
+            if checksums is not None:
+                found = page_checksums(block)
+                if (found != checksums[position : position + len(found)]).any():
+                    raise self._corrupt("checksum mismatch")
+                position += len(found)
 
     def _corrupt(self, reason: str) -> BadCheckpoint:
-        return BadCheckpoint(f"{self._file.path}: sparse table {self.name!r} is corrupt: {reason}")
+        return BadCheckpoint(f"{self._path}: sparse table {self.name!r} is corrupt: {reason}")
 
 
 @contextlib.contextmanager
@@ -302,3 +273,9 @@ def add_rows(
             own = RowWriter(writer, name, *shapes[name])
             for block in (rows,) if isinstance(rows, RowBlock) else rows.blocks():
                 own.append(block)
+
+
+def write_rows(path: Path, tables: Mapping[str, RowBlock | RowBlocks]) -> None:
+    """Write a file that has only sparse tables; see `add_rows`."""
+    write_safetensors(path, {}, {})
+    add_rows(path, tables)

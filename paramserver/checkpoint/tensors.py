@@ -3,8 +3,8 @@
 The format is https://github.com/huggingface/safetensors#format: the length of a JSON header, the
 header, and the tensors' bytes. The safetensors library copies every tensor that it writes or reads,
 holds the GIL meanwhile, and orders the metadata randomly. This module copies nothing, streams tensors
-of any size, and writes the same bytes for the same input. The library still validates the files that
-are read.
+of any size, and writes the same bytes for the same input. `tensor_files` reads and validates files that
+are not known to be intact.
 """
 
 from __future__ import annotations
@@ -16,44 +16,27 @@ import mmap
 from collections.abc import Callable, Iterator, Mapping
 from io import BufferedWriter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from safetensors import SafetensorError, safe_open
 
-from paramserver.base import open_atomic, regular_file_size
-from paramserver.errors import BadCheckpoint
-from paramserver_kernels.operating_system import MAP_UNRESERVED
+from paramserver.base import open_atomic
+from paramserver.checkpoint.tensor_files import DTYPES, METADATA, Spans, TensorFile, TensorInfo
 
-COPY_BYTES = 4 << 20
 HEADER_ALIGNMENT = 64
 """The header is padded to a multiple of this many bytes, so that the data starts on a cache line."""
-_DTYPES: dict[str, np.dtype[Any]] = {
-    f"{code[0].upper()}{8 * int(code[1])}": np.dtype(f"<{code}")
-    for code in ("f2", "f4", "f8", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8")
-}
-_DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
-_METADATA = "__metadata__"
+_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 
 Tensors = Mapping[str, npt.NDArray[Any]]
-_Spans = dict[str, tuple[int, int]]
-"""The range of each tensor's bytes, counted from the start of the file."""
-
-
-class TensorInfo(NamedTuple):
-    """A tensor's type as safetensors names it, such as "F32", and its shape."""
-
-    dtype: str
-    shape: tuple[int, ...]
 
 
 def _encode_header(
     tensors: Mapping[str, TensorInfo], sizes: Mapping[str, int], metadata: Mapping[str, str]
 ) -> bytes:
     """Return the header of a file whose tensors follow each other in the order of ``sizes``."""
-    header: dict[str, object] = {_METADATA: dict(metadata)} if metadata else {}
+    header: dict[str, object] = {METADATA: dict(metadata)} if metadata else {}
     end = 0
     for name, size in sizes.items():
         header[name] = {**tensors[name]._asdict(), "data_offsets": (end, end := end + size)}
@@ -64,18 +47,18 @@ def _encode_header(
 
 def _decode_header(
     content: bytes | mmap.mmap,
-) -> tuple[dict[str, str], dict[str, TensorInfo], _Spans]:
+) -> tuple[dict[str, str], dict[str, TensorInfo], Spans]:
     """Return the metadata and the tensors of a file that is known to be valid."""
     start = 8 + int.from_bytes(content[:8], "little")
     header = json.loads(content[8:start])
-    metadata = header.pop(_METADATA, None) or {}
+    metadata = header.pop(METADATA, None) or {}
     tensors = {name: TensorInfo(t["dtype"], tuple(t["shape"])) for name, t in header.items()}
     offsets = {name: tensor["data_offsets"] for name, tensor in header.items()}
     return metadata, tensors, {name: (start + a, start + b) for name, (a, b) in offsets.items()}
 
 
 def _view(content: bytes | mmap.mmap, info: TensorInfo, start: int) -> npt.NDArray[Any]:
-    flat = np.frombuffer(content, _DTYPES[info.dtype], math.prod(info.shape), start)
+    flat = np.frombuffer(content, DTYPES[info.dtype], math.prod(info.shape), start)
     return flat.reshape(info.shape)
 
 
@@ -146,118 +129,25 @@ def _aligned(sizes: Mapping[str, int]) -> dict[str, int]:
     return dict(sorted(sizes.items(), key=lambda item: (-math.gcd(item[1], 8), item[0])))
 
 
-def read_json_metadata(path: Path, key: str) -> dict[str, Any]:
-    """Return the JSON object in one entry of a file's metadata; it is empty if none can be read."""
-    try:
-        value = json.loads(MappedTensors(path).metadata[key])
-    except (BadCheckpoint, KeyError, ValueError, RecursionError):
-        return {}
-    return value if isinstance(value, dict) else {}
-
-
-class MappedTensors:
-    """A memory-mapped safetensors file. It stays readable if the file is replaced or deleted.
-
-    Args:
-        path: The file.
-        writable: Lets `view` return copy-on-write arrays, for libraries without read-only ones.
-            Changes never reach the file, and `read` may discard them.
+class TensorWriter:
+    """Fills the tensors that `extend_safetensors` has declared, in pieces and in any interleaving.
 
     Attributes:
-        path: The file.
-        metadata: The header's metadata, in its order.
-        tensors: The type and shape of each tensor.
-
-    Raises:
-        BadCheckpoint: The file cannot be read, or is not a valid safetensors file.
+        metadata: The file's metadata.
     """
 
-    def __init__(self, path: Path, *, writable: bool = False) -> None:
-        self.path = path
-        try:
-            regular_file_size(path)
-            with path.open("rb") as file:
-                if writable:
-                    self._map = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | MAP_UNRESERVED)
-                else:
-                    self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-                # The library checks all sizes and offsets, of this very file even if it is replaced.
-                with safe_open(f"/dev/fd/{file.fileno()}", "numpy"):
-                    pass
-            self.metadata, self.tensors, self._spans = _decode_header(self._map)
-        except OSError as error:
-            raise BadCheckpoint(f"{path}: cannot be read: {error.strerror or error}") from None
-        except (SafetensorError, ValueError, RecursionError) as error:
-            raise BadCheckpoint(f"{path}: corrupt, or not a safetensors file: {error}") from None
-        self._map.madvise(mmap.MADV_RANDOM)  # or each lookup would read megabytes ahead
-
-    def size(self, name: str) -> int:
-        """Return the size of a tensor in bytes."""
-        start, stop = self._spans[name]
-        return stop - start
-
-    def view(self, name: str) -> npt.NDArray[Any]:
-        """Return a tensor without reading it.
-
-        Raises:
-            BadCheckpoint: It is not aligned, so NumPy would copy all of it for each search.
-        """
-        info, (start, _) = self.tensors[name], self._spans[name]
-        if start % _DTYPES[info.dtype].itemsize:
-            raise BadCheckpoint(f"{self.path}: corrupt: tensor {name} is not aligned")
-        return _view(self._map, info, start)
-
-    def scan(self, name: str) -> npt.NDArray[np.uint8]:
-        """Return a view of a tensor's bytes, for a caller that reads all tensors, one at a time.
-
-        The pages of all earlier views are released, so that the resident memory holds one tensor.
-        """
-        start, stop = self._spans[name]
-        self._map.madvise(mmap.MADV_DONTNEED)
-        if start < stop:
-            page = start - start % mmap.PAGESIZE
-            self._map.madvise(mmap.MADV_WILLNEED, page, stop - page)
-        return np.frombuffer(self._map, np.uint8, stop - start, start)
-
-    def read(self, name: str, start: int, stop: int) -> npt.NDArray[Any]:
-        """Copy ``[start, stop)`` along the first axis of a tensor."""
-        dtype, (_, *shape) = self.tensors[name]
-        stride = math.prod(shape) * _DTYPES[dtype].itemsize
-        content = self.read_bytes(name, start * stride, stop * stride)
-        return np.frombuffer(content, _DTYPES[dtype]).reshape(stop - start, *shape)
-
-    def read_bytes(self, name: str, start: int, stop: int) -> bytes:
-        """Return a copy of the bytes ``[start, stop)`` of a tensor.
-
-        The mapped pages are released afterward, so that reading a large file does not grow the
-        process's resident memory.
-        """
-        first, last = self._spans[name]
-        start, stop = first + start, min(first + stop, last)
-        if start >= stop:
-            return b""
-        page = start - start % mmap.PAGESIZE
-        self._map.madvise(mmap.MADV_WILLNEED, page, stop - page)
-        content = self._map[start:stop]
-        self._map.madvise(mmap.MADV_DONTNEED, page, stop - page)
-        return content
-
-
-class TensorWriter:
-    """Fills the tensors that `extend_safetensors` has declared, in pieces and in any interleaving."""
-
-    def __init__(self, file: BufferedWriter, spans: Mapping[str, tuple[int, int]]) -> None:
-        self._file = file
+    def __init__(self, file: BufferedWriter, spans: Spans, metadata: Mapping[str, str]) -> None:
+        self._file, self.metadata = file, metadata
         self._left = dict(spans)
 
-    def append(self, name: str, piece: npt.NDArray[Any] | bytes) -> None:
+    def append(self, name: str, piece: npt.NDArray[Any]) -> None:
         """Write the next elements of a tensor.
 
         Raises:
             ValueError: They exceed its declared size.
         """
         start, stop = self._left[name]
-        content = piece if isinstance(piece, bytes) else np.ascontiguousarray(piece).tobytes()
+        content = np.ascontiguousarray(piece).tobytes()
         if start + len(content) > stop:
             raise ValueError(f"tensor {name} is larger than declared")
         self._file.seek(start)
@@ -291,18 +181,18 @@ def extend_safetensors(
         NotReady: ``target`` cannot be written.
         ValueError: The body did not fill all tensors.
     """
-    base = MappedTensors(source)
+    base = TensorFile(source)
     kept = [name for name in base.tensors if name not in added]
     tensors = {**base.tensors, **added}
     sizes = {name: base.size(name) for name in kept}
-    sizes |= {n: math.prod(t.shape) * _DTYPES[t.dtype].itemsize for n, t in added.items()}
+    sizes |= {n: math.prod(t.shape) * DTYPES[t.dtype].itemsize for n, t in added.items()}
     header = _encode_header(tensors, _aligned(sizes), base.metadata)
     with open_atomic(target) as file:
         file.write(header)
-        writer = TensorWriter(file, _decode_header(header)[2])
+        writer = TensorWriter(file, _decode_header(header)[2], base.metadata)
         for name in kept:
-            for start in range(0, sizes[name], COPY_BYTES):
-                writer.append(name, base.read_bytes(name, start, start + COPY_BYTES))
+            for piece in base.pieces(name):
+                writer.append(name, piece)
         yield writer
         if writer.incomplete:
             raise ValueError(f"tensor {writer.incomplete[0]} is smaller than declared")

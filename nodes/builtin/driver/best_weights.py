@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import MODEL_FILE, map_rows
+from nodes.builtin.models.file import MODEL_FILE, map_rows, open_model
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from paramserver.base import Floats, echo
@@ -37,7 +37,7 @@ async def restore_best_weights(task: RecipeTask, result: Result, directory: Path
         echo(f"{BEST_FILE} was not saved: the model has the last weights")
     source = directory / (BEST_FILE if best else MODEL_FILE)
     weights = await asyncio.to_thread(task.load, source)
-    rows = await asyncio.to_thread(map_rows, source, task.model)
+    rows = await asyncio.to_thread(lambda: map_rows(open_model(source), task.model))
     if best is not None:
         await asyncio.to_thread(_save, task, directory / MODEL_FILE, weights, rows)
         result.restored_epoch = int(str(best["epoch"]))

@@ -68,4 +68,4 @@ def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
                 raise ConfigurationError(
                     "model.weights: an estimator trains from scratch: fine-tune with paramserver.train"
                 )
-            return runner.train().model  # mapped rows outlive their file
+            return runner.train().model  # it outlives its file

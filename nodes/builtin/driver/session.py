@@ -19,7 +19,7 @@ from nodes.builtin.driver.resume import (
 from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_pretrained
-from nodes.builtin.models.warm_start import matching_rows, warm_start
+from nodes.builtin.models.warm_start import warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
@@ -229,9 +229,10 @@ class TrainingSession(Session[RecipeTask]):
         plan = task.plan(result.run, self._join)
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
-            notes.append(warm_start(model, recipe.model.weights, weights, dataset.schema))
+            note, rows = warm_start(model, recipe.model.weights, weights, dataset.schema)
+            notes.append(note)
             task.start_from(weights)
-            plan = replace(plan, weights=weights, rows=matching_rows(model, recipe.model.weights))
+            plan = replace(plan, weights=weights, rows=rows)
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan)
             notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)

@@ -23,7 +23,15 @@ from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.readers.in_memory import DataFrame
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
-from nodes.builtin.models.file import MODEL_FILE, SavedModel, map_rows, read_model
+from nodes.builtin.models.file import (
+    DATA_KEY,
+    MODEL_FILE,
+    SavedModel,
+    map_rows,
+    open_model,
+    parse_model,
+    write_model,
+)
 from nodes.builtin.models.forward import Forward, HostForward
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
@@ -31,12 +39,13 @@ from paramserver.base import Doubles, Floats, join_first, pluralize
 from paramserver.checkpoint import (
     MappedRows,
     ObjectUrl,
+    TensorFile,
     add_rows,
     parse_location,
-    write_safetensors,
+    write_rows,
 )
 from paramserver.config import expand_path, format_first_error
-from paramserver.errors import BadCheckpoint, NotReady, UserError
+from paramserver.errors import NotReady, UserError
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
@@ -59,7 +68,8 @@ READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encodi
 def load(path: str | Path) -> TrainedModel:
     """Load a trained model for prediction. This needs neither a cluster nor OpenCL.
 
-    The rows of sparse layers are memory-mapped, so a model may be larger than the machine's memory.
+    The model keeps its answers if the file is later overwritten or deleted. Large sparse tables are
+    copied to the temporary directory and memory-mapped, so they may be larger than the memory.
 
     Args:
         path: A run directory or a `.safetensors` model file, or the URL of one in an object store.
@@ -69,8 +79,9 @@ def load(path: str | Path) -> TrainedModel:
         The model, including the preprocessing fitted in training.
 
     Raises:
-        ModelError: The file is missing or corrupt, or is not a paramserver model.
-        NotReady: The object store is unreachable.
+        ModelError: The file is missing or corrupt, is not a paramserver model, or was overwritten while
+            it was read.
+        NotReady: The object store is unreachable, or the temporary directory has no room for the rows.
 
     Examples:
         ```python
@@ -118,24 +129,25 @@ def _suggest_export(location: Path) -> None:
 
 
 def _read(file: Path, shown: Path) -> TrainedModel:
-    """Load a model file, reading its dense weights and memory-mapping its sparse tables.
+    """Load a model file, with its dense weights and its sparse tables.
 
     The model reports ``shown`` as its path, which may differ from the local ``file``.
     """
-    identity = _identity(file)
-    saved = read_model(file)
-    rows = map_rows(file, saved.model)
-    if rows and _identity(file) != identity:
-        raise ModelError(f"{file}: was replaced while it was read: try again")
-    return TrainedModel(shown, saved, rows)
+    opened = open_model(file)
+    saved = parse_model(opened)
+    return TrainedModel(shown, saved, map_rows(opened, saved.model))
 
 
-def _identity(file: Path) -> tuple[int, int] | None:
-    try:
-        status = file.stat()
-    except OSError:
-        return None
-    return status.st_ino, status.st_mtime_ns
+def write_trained(path: Path, trained: TrainedModel) -> None:
+    """Write a loaded model to a new file, because its own file may have changed since.
+
+    Raises:
+        NotReady: The file cannot be written.
+    """
+    metadata = {DATA_KEY: trained.data_fingerprint} if trained.data_fingerprint else {}
+    write_model(path, trained.weights, trained.model, trained.schema, trained._recipe, metadata)
+    if trained.rows:
+        add_rows(path, trained.rows)
 
 
 def _download(url: ObjectUrl) -> TrainedModel:
@@ -195,18 +207,13 @@ class TrainedModel:
         return state | {"rows": {name: one.read(0, len(one)) for name, one in self.rows.items()}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a pickled model.
-
-        The rows of its sparse tables are written to a temporary file and memory-mapped. The file is
-        deleted at once, which leaves the mapping valid.
-        """
+        """Restore a pickled model. Its sparse tables are memory-mapped again, if they are large."""
         vars(self).update(state)
         if state["rows"]:
             with tempfile.TemporaryDirectory() as directory:
                 file = Path(directory) / MODEL_FILE
-                write_safetensors(file, {}, {})
-                add_rows(file, state["rows"])
-                self.rows = MappedRows.open(file)
+                write_rows(file, state["rows"])
+                self.rows = MappedRows.open(TensorFile(file))
 
     @property
     def recipe(self) -> Mapping[str, Any]:
@@ -450,13 +457,10 @@ class TrainedModel:
             The outputs, as for `compute_outputs`.
 
         Raises:
-            ModelError: An output overflows float32, or a row of the model file is corrupt.
+            ModelError: An output overflows float32.
         """
         with np.errstate(over="ignore", invalid="ignore"):
-            try:
-                outputs = (forward if forward is not None else self._forward)(features, ids)
-            except BadCheckpoint as error:
-                raise ModelError(str(error)) from None
+            outputs = (forward if forward is not None else self._forward)(features, ids)
             if self.schema.task == "regression":
                 outputs = self.model.predictions(outputs)
             if self.schema.target is not None:

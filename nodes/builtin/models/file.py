@@ -15,7 +15,7 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
     pretraining.<...>   float32, used only by pretraining
     rows.<i>.keys       uint64 [rows], only for a sparse layer: see paramserver.checkpoint.rows
     rows.<i>.weights    float32 [rows, dim]
-    rows.<i>.checksums  uint64 [pages]
+    rows.<i>.checksums  uint64 [1 + pages]
     input.mean          float64 [features], only if the data was standardized
     input.factor        float64 [features], only if the data was standardized
 
@@ -26,7 +26,7 @@ In a classification, apply softmax to get probabilities, or the sigmoid if it is
 
 Metadata (all values are strings):
 
-    format      paramserver-model/13
+    format      paramserver-model/14
     model       JSON with these keys:
         task         classification, regression or multilabel
         shape        shape of one example; its product is the number of features
@@ -53,6 +53,7 @@ Metadata (all values are strings):
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -62,7 +63,6 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 from pydantic import TypeAdapter, ValidationError
-from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema, Transform
 from nodes.builtin.data.pretrained import Pretrained
@@ -71,18 +71,17 @@ from nodes.builtin.models.config import TASK_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
-from paramserver.base import Floats, regular_file_size
+from paramserver.base import Floats
 from paramserver.checkpoint import (
     ROWS_PREFIX,
     MappedRows,
-    MappedTensors,
-    read_json_metadata,
+    TensorFile,
     write_safetensors,
 )
 from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-model/13"
+FORMAT = "paramserver-model/14"
 FORMAT_PREFIX = "paramserver-model/"
 MEAN, FACTOR = "input.mean", "input.factor"
 
@@ -195,8 +194,24 @@ def write_model(
     write_safetensors(path, tensors, {**metadata, **(extra_metadata or {})})
 
 
+def open_model(path: Path) -> TensorFile:
+    """Open a model file, so that `parse_model` and `map_rows` read the same version of it.
+
+    Raises:
+        ModelError: The file is missing, or is not a valid safetensors file.
+    """
+    try:
+        return TensorFile(path)
+    except BadCheckpoint as error:
+        if error.detail.get("errno") == errno.ENOENT:
+            raise ModelError(f"{path}: no such file") from None
+        if "errno" not in error.detail and path.suffix.lower() in (".keras", ".h5", ".hdf5"):
+            raise ModelError(f"{path}: convert a Keras model with `paramserver import`") from None
+        raise ModelError(str(error)) from None
+
+
 def read_model(path: Path) -> SavedModel:
-    """Read and validate a model file. The rows of sparse tables are left to `map_rows`.
+    """Read and validate a model file, without the rows of its sparse tables.
 
     Args:
         path: The safetensors file.
@@ -207,43 +222,34 @@ def read_model(path: Path) -> SavedModel:
     Raises:
         ModelError: The file is missing, corrupt, or not a model in the current format.
     """
-    try:
-        regular_file_size(path)
-        with safe_open(path, "numpy") as file:
-            return _parse(path, file)
-    except FileNotFoundError:
-        raise ModelError(f"{path}: no such file") from None
-    except OSError as error:
-        raise ModelError(f"{path}: cannot be read: {error.strerror or error}") from None
-    except SafetensorError as error:
-        if path.suffix.lower() in (".keras", ".h5", ".hdf5"):
-            raise ModelError(f"{path}: convert a Keras model with `paramserver import`") from None
-        raise ModelError(f"{path}: corrupt, or not a safetensors file: {error}") from None
+    return parse_model(open_model(path))
 
 
-def map_rows(path: Path, model: Model) -> dict[str, MappedRows]:
-    """Memory-map the sparse tables of a model file, and return them by name.
+def map_rows(file: TensorFile, model: Model) -> dict[str, MappedRows]:
+    """Copy and verify the sparse tables of a model file, and return them by name.
 
     Raises:
         ModelError: The tables are corrupt, or do not match the sparse layers of `model`.
+        NotReady: The temporary directory has no room for a copy.
     """
     if not model.sparse_tables:
         return {}
     try:
-        tables = MappedRows.open(path)
+        tables = MappedRows.open(file)
     except BadCheckpoint as error:
         raise ModelError(str(error)) from None
     found = {name: table.dim for name, table in tables.items()}
     expected = {name: spec.dim for name, spec in model.sparse_tables.items()}
     if found != expected:
         raise ModelError(
-            f"{path}: corrupt: its sparse tables have the widths {found}, not {expected}"
+            f"{file.path}: corrupt: its sparse tables have the widths {found}, not {expected}"
         )
     return tables
 
 
-def _parse(path: Path, file: Any) -> SavedModel:
-    metadata: Mapping[str, str] = file.metadata() or {}
+def parse_model(file: TensorFile) -> SavedModel:
+    """Do what `read_model` does, with a file that is open."""
+    path, metadata = file.path, file.metadata
     file_format = metadata.get("format", "")
     if not file_format.startswith(FORMAT_PREFIX):
         raise ModelError(f"{path}: not a paramserver model: its metadata has no format {FORMAT!r}")
@@ -269,20 +275,23 @@ def _parse(path: Path, file: Any) -> SavedModel:
     except ModelError as error:
         raise ModelError(f"{path}: corrupt: metadata {error}") from None
     expected = {tensor.name: ("F32", list(tensor.shape)) for tensor in model.layout}
-    names = {name for name in file.keys() if not name.startswith(ROWS_PREFIX)}  # noqa: SIM118
+    names = {name for name in file.tensors if not name.startswith(ROWS_PREFIX)}
     if MEAN in names or FACTOR in names:
         expected |= dict.fromkeys((MEAN, FACTOR), ("F64", [schema.features]))
     # Check all shapes first, so that a malformed file cannot cause a huge allocation.
     for name in sorted(names | set(expected)):
-        stored = file.get_slice(name) if name in names else None
-        actual = (stored.get_dtype(), stored.get_shape()) if stored is not None else "missing"
+        stored = file.tensors.get(name)
+        actual = (stored.dtype, [*stored.shape]) if stored is not None else "missing"
         if name not in expected:
             raise ModelError(f"{path}: unexpected tensor {name}: it belongs to no layer")
         if actual != expected[name]:
             raise ModelError(
                 f"{path}: tensor {name} is {_describe(actual)}, not {_describe(expected[name])}"
             )
-    tensors = {name: file.get_tensor(name) for name in expected}
+    try:
+        tensors = {name: file.read(name) for name in expected}
+    except BadCheckpoint as error:
+        raise ModelError(str(error)) from None
     non_finite = next((name for name in expected if not np.isfinite(tensors[name]).all()), None)
     if non_finite is not None:
         raise ModelError(f"{path}: corrupt: tensor {non_finite} is not finite")
@@ -320,12 +329,17 @@ def read_pretrained(path: Path | None) -> Pretrained | None:
         ModelError: The model is corrupt, or has another version of the format.
     """
     try:
-        if path is None or not MappedTensors(path).metadata["format"].startswith(FORMAT_PREFIX):
-            return None
-    except (BadCheckpoint, LookupError):
+        return None if path is None else describe_pretrained(TensorFile(path))
+    except BadCheckpoint:
         return None
-    data = read_json_metadata(path, "recipe").get("data")
-    saved, keys = read_model(path), data if isinstance(data, dict) else {}
+
+
+def describe_pretrained(file: TensorFile) -> Pretrained | None:
+    """Do what `read_pretrained` does, with a file that is open."""
+    if not file.metadata.get("format", "").startswith(FORMAT_PREFIX):
+        return None
+    data = file.json_metadata("recipe").get("data")
+    saved, keys = parse_model(file), data if isinstance(data, dict) else {}
     return Pretrained.of(saved.schema, keys, saved.model.config.inputs)
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
-from safetensors import SafetensorError, safe_open
 
 from nodes.builtin.data import Schema
-from nodes.builtin.models.file import MODEL_FILE, read_pretrained
+from nodes.builtin.models.file import MODEL_FILE, describe_pretrained, open_model
 from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.sequences import DenseEmbedding
@@ -17,8 +17,8 @@ from nodes.builtin.models.layers.sparse import SparseEmbedding
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
-from paramserver.base import Floats, join_first, regular_file_size
-from paramserver.checkpoint import MappedRows
+from paramserver.base import Floats, join_first
+from paramserver.checkpoint import MappedRows, TensorFile
 from paramserver.errors import BadCheckpoint
 
 MAX_LISTED_NAMES = 6
@@ -29,7 +29,9 @@ The class then has a probability below ``exp(-margin)`` for every input.
 """
 
 
-def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str:
+def warm_start(
+    model: Model, path: Path, weights: Floats, schema: Schema
+) -> tuple[str, dict[str, MappedRows]]:
     """Load the tensors of a file that match the model's by name and shape.
 
     Classes, a language model's characters and the features of tabular data are matched by name too. The
@@ -44,13 +46,14 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
 
     Returns:
         A log line that lists the randomly initialized layers, the frozen layers, and any
-        difference in scaling. It also counts the `matching_rows`, which the caller uploads. The
-        line is a warning if the loaded weights do not mean what they meant in the file.
+        difference in scaling; it is a warning if the loaded weights do not mean what they meant in the
+        file. Then the `matching_rows` of the same version of the file, which the caller uploads.
 
     Raises:
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
-    base = pretrained.schema if (pretrained := read_pretrained(path)) else None
+    file = _open(path)
+    base = pretrained.schema if (pretrained := describe_pretrained(file)) else None
     classes, features = schema.labels, _match_features(model, path, base, schema)
     known = _class_indices(base, schema)
     reconstructs = bool(features and pretrained and (pretrained.keys or {}).get("reconstruct"))
@@ -59,50 +62,41 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
         classes = _feature_names(schema)  # an autoencoder's outputs move with its features
         known = {name: index for index, name in enumerate(_feature_names(base))}
     try:
-        regular_file_size(path)
-        with safe_open(path, "numpy") as file:
-            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
-            axes = _class_axes(model) if known else {}
-            needed = {tensor.name: list(tensor.shape) for tensor in model.layout}
-            for name, axis in axes.items():
-                if needed[name][axis] == model.outputs:  # unless vocab_size reserves more rows
-                    needed[name][axis] = len(known)
-            for name, (_, width) in features.items():
-                needed[name][0] = width
-            matched = [t for t in model.layout if shapes.get(t.name) == needed[t.name]]
-            shared = [index for index, name in enumerate(classes) if name in known]
-            if not shared:  # nothing of these layers applies to other classes
-                matched = [tensor for tensor in matched if tensor.name not in axes]
-            for tensor in matched:
-                values = np.asarray(file.get_tensor(tensor.name), np.float32)
-                if not np.isfinite(values).all():
-                    raise ModelError(f"model.weights: {path}: tensor {tensor.name} is not finite")
-                if tensor.name in features:
-                    order = features[tensor.name][0]
-                    values = np.where(order[:, None] >= 0, values[order], np.float32(0))
-                target = weights[tensor.span].reshape(tensor.shape)
-                if (axis := axes.get(tensor.name, -1)) < 0:
-                    target[...] = values
-                    continue
-                target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
-                if reconstructs:
-                    target[...] = 0.0
-                elif model.positions == 1:  # the logits of a multi-label model are independent
-                    mean = values.mean(axis=0) if schema.task == "classification" else 0.0
-                    target[...] = mean - (NEW_CLASS_MARGIN if values.ndim == 1 else 0.0)
-                target[shared] = values[[known[classes[index]] for index in shared]]
-    except FileNotFoundError:
-        raise ModelError(f"model.weights: {path}: no such file") from None
-    except IsADirectoryError:
-        raise ModelError(
-            f"model.weights: {path}: is a directory: pass a file, such as {path / MODEL_FILE}"
-        ) from None
-    except OSError as error:
-        text = error.strerror or error
-        raise ModelError(f"model.weights: {path}: cannot be read: {text}") from None
-    except (SafetensorError, ValueError, TypeError, IndexError) as error:
+        shapes = {name: [*info.shape] for name, info in sorted(file.tensors.items())}
+        axes = _class_axes(model) if known else {}
+        needed = {tensor.name: list(tensor.shape) for tensor in model.layout}
+        for name, axis in axes.items():
+            if needed[name][axis] == model.outputs:  # unless vocab_size reserves more rows
+                needed[name][axis] = len(known)
+        for name, (_, width) in features.items():
+            needed[name][0] = width
+        matched = [t for t in model.layout if shapes.get(t.name) == needed[t.name]]
+        shared = [index for index, name in enumerate(classes) if name in known]
+        if not shared:  # nothing of these layers applies to other classes
+            matched = [tensor for tensor in matched if tensor.name not in axes]
+        for tensor in matched:
+            values = np.asarray(file.read(tensor.name), np.float32)
+            if not np.isfinite(values).all():
+                raise ModelError(f"model.weights: {path}: tensor {tensor.name} is not finite")
+            if tensor.name in features:
+                order = features[tensor.name][0]
+                values = np.where(order[:, None] >= 0, values[order], np.float32(0))
+            target = weights[tensor.span].reshape(tensor.shape)
+            if (axis := axes.get(tensor.name, -1)) < 0:
+                target[...] = values
+                continue
+            target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
+            if reconstructs:
+                target[...] = 0.0
+            elif model.positions == 1:  # the logits of a multi-label model are independent
+                mean = values.mean(axis=0) if schema.task == "classification" else 0.0
+                target[...] = mean - (NEW_CLASS_MARGIN if values.ndim == 1 else 0.0)
+            target[shared] = values[[known[classes[index]] for index in shared]]
+    except BadCheckpoint as error:
+        raise ModelError(f"model.weights: {error}") from None
+    except (ValueError, TypeError, IndexError) as error:
         raise ModelError(f"model.weights: {path}: not a valid safetensors file: {error}") from None
-    rows = matching_rows(model, path)
+    rows = matching_rows(model, file)
     if not matched and not rows:
         expected = ", ".join(
             f"{tensor.name} {list(tensor.shape)}" for tensor in model.layout[:MAX_LISTED_NAMES]
@@ -145,17 +139,29 @@ def warm_start(model: Model, path: Path, weights: Floats, schema: Schema) -> str
             f"; the {' and the '.join(differences)} are scaled differently than in that file, so "
             "training does not start from its predictions"
         )
-    return f"warning: {text}" if moved or reordered or differences else text
+    return f"warning: {text}" if moved or reordered or differences else text, rows
 
 
-def matching_rows(model: Model, path: Path) -> dict[str, MappedRows]:
-    """Memory-map the sparse tables of a file that match the model's tables by name and row width.
+def _open(path: Path) -> TensorFile:
+    if os.path.isdir(path):
+        raise ModelError(
+            f"model.weights: {path}: is a directory: pass a file, such as {path / MODEL_FILE}"
+        )
+    try:
+        return open_model(path)
+    except ModelError as error:
+        raise ModelError(f"model.weights: {error}") from None
+
+
+def matching_rows(model: Model, file: TensorFile) -> dict[str, MappedRows]:
+    """Return copies of the sparse tables of a file that match the model's by name and row width.
 
     Raises:
-        ModelError: The file is unreadable, or its row tensors are malformed.
+        ModelError: The file is unreadable, or its row tensors are corrupt.
+        NotReady: The temporary directory has no room for a copy.
     """
     try:
-        tables = MappedRows.open(path) if model.sparse_tables else {}
+        tables = MappedRows.open(file) if model.sparse_tables else {}
     except BadCheckpoint as error:
         raise ModelError(f"model.weights: {error}") from None
     dims = {name: spec.dim for name, spec in model.sparse_tables.items()}

@@ -21,7 +21,7 @@ import xxhash
 from nodes.frameworks.state.frames import MAX_ELEMENTS, Changed, FrameVariables, places_of
 from nodes.frameworks.state.framework import NUMPY, Bytes, Framework, Generators, Layout
 from nodes.frameworks.state.trees import Packer, Unpacker, decode, encode
-from paramserver.checkpoint import MappedTensors, TensorInfo, stream_safetensors
+from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
 _METADATA = {"paramserver.script_state": "1"}
@@ -90,10 +90,10 @@ class Snapshot:
     """
 
     def __init__(self, path: Path, framework: Framework) -> None:
-        self._framework, self.file = framework, MappedTensors(path, writable=True)
+        self._framework, self.file = framework, TensorFile(path)
         if self.file.metadata != _METADATA:
             raise BadCheckpoint(f"{path} is not a script's state of this version of paramserver")
-        self.tree = msgpack.unpackb(self.file.scan("tree").data)
+        self.tree = msgpack.unpackb(self.file.read_bytes("tree").data)
 
     @property
     def loop(self) -> Any:
@@ -208,7 +208,7 @@ class ScriptState:
 
         def fetch(stored: str | int, into: Any, name: str) -> Bytes | None:
             if isinstance(stored, str):
-                return snapshot.file.scan(stored)
+                return snapshot.file.read_bytes(stored)
             if into is None or self._checksum(into) != stored:
                 raise UserError(
                     f"the frozen parameter {name} differs from the run's: every worker must load or "
@@ -404,7 +404,9 @@ def export_model(state_file: Path, model_file: Path, metadata: Mapping[str, str]
     }
     infos = {name: (_info(layout), layout.size) for name, (layout, _) in tensors.items()}
     metadata = {"format": snapshot.tree["format"], **metadata}
-    stream_safetensors(model_file, infos, metadata, lambda n: snapshot.file.scan(tensors[n][1]))
+    stream_safetensors(
+        model_file, infos, metadata, lambda n: snapshot.file.read_bytes(tensors[n][1])
+    )
 
 
 def _info(layout: Layout) -> TensorInfo:

@@ -42,7 +42,7 @@ class WarmStart:
                     stored.files.append(SliceFile(0, "", store, min(per_file, stop - start)))
 
     def read(self, index: int, number: int, file: SliceFile) -> bytes:
-        """Return the content of a file; raise `BadCheckpoint` if the model's rows are corrupt."""
+        """Return the content of a file."""
         bounds = self._spec.bounds
         tensors: Tensors = {WEIGHTS_TENSOR: self._weights[bounds[index] : bounds[index + 1]]}
         if number:

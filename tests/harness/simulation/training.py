@@ -16,6 +16,7 @@ from paramserver.checkpoint.rows import MappedRows
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint, open_log
 from paramserver.checkpoint.storage.directory import Directory
+from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
 from paramserver.config.spec.run import RunSpec
@@ -114,7 +115,10 @@ class RunOutcome:
     @classmethod
     def load(cls, spec: RunSpec, state: RunDocument, model: Path) -> RunOutcome:
         """Read the weights and rows from a model file."""
-        rows = {name: (len(own), own.lookup(IDS)) for name, own in MappedRows.open(model).items()}
+        rows = {
+            name: (len(own), own.lookup(IDS))
+            for name, own in MappedRows.open(TensorFile(model)).items()
+        }
         return cls(spec, state, load_file(model)["weights"], rows)
 
 

@@ -26,6 +26,7 @@ from paramserver.checkpoint.runs.saved import (
 from paramserver.checkpoint.slices import files, writer
 from paramserver.checkpoint.slices.relay import RelayedFiles
 from paramserver.checkpoint.storage.directory import LocalDirectory
+from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.spec.rows import RowsSpec, coalesce
 from paramserver.errors import BadCheckpoint, ShardFull, StorageFailed
@@ -93,7 +94,7 @@ def resuming(checkpoint: Path, task: RowTask | None = None) -> Plan[Task]:
 def test_the_best_model_has_the_rows_that_were_validated(undisturbed: Result) -> None:
     assert undisturbed.model_file is not None
     best = Path(undisturbed.model_file).with_name(BEST_FILE)
-    tables, bias = MappedRows.open(best), load_file(best)["dense"][0] / 8
+    tables, bias = MappedRows.open(TensorFile(best)), load_file(best)["dense"][0] / 8
     loss = sum(
         np.square(tables[name].lookup(ids) + bias - (1 + ids % 3)[:, np.newaxis]).sum()
         for name, ids in ids_at("validation", 0, 0, BATCH).items()
@@ -116,7 +117,7 @@ def test_a_model_has_the_rows_that_were_admitted_and_have_not_expired(undisturbe
                 written[item], sightings[item] = step, 0
     items = [item for item, at in written.items() if STEPS - 1 - at < 6]
     assert undisturbed.model_file is not None
-    tables = MappedRows.open(Path(undisturbed.model_file))
+    tables = MappedRows.open(TensorFile(Path(undisturbed.model_file)))
     counts = {name: len(rows) for name, rows in tables.items()}
     assert counts == {"users": len(users), "items.id": len(items), "wide": 50}
     assert tables["items.id"].lookup(np.array(items)).all()
@@ -353,10 +354,12 @@ async def test_a_warm_start_has_the_rows_of_its_model(
     values = rng.normal(size=(500, 3)).astype(np.float32)
     write_safetensors(source, {}, {})
     add_rows(source, dict.fromkeys(("users", "wide", "other"), coalesce(ids, values)))
-    plan = RowTask(epochs=1).plan(weights=np.ones(3, np.float32), rows=MappedRows.open(source))
+    plan = RowTask(epochs=1).plan(
+        weights=np.ones(3, np.float32), rows=MappedRows.open(TensorFile(source))
+    )
     async with row_cluster(2, 1) as cluster:
         await cluster.train(plan, tmp_path)
-    tables = MappedRows.open(tmp_path / MODEL_FILE)
+    tables = MappedRows.open(TensorFile(tmp_path / MODEL_FILE))
     assert np.array_equal(tables["users"].lookup(ids), values)
     assert not tables["wide"].lookup(ids).any()  # it has another dimension
 

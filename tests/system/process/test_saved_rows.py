@@ -10,6 +10,7 @@ import pytest
 
 from nodes.builtin.models.file import MODEL_FILE
 from paramserver.checkpoint.rows import MappedRows, add_rows
+from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.config.spec.rows import coalesce
 from tests.harness.process import Hold, run
 from tests.harness.row_runs import sha256
@@ -53,7 +54,7 @@ def test_a_detached_warm_start_begins_with_the_submitters_rows(
     with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
         cluster.command("user", *TRAIN, "--output", "cold")
         ids, cold = np.arange(5), home / "cold" / MODEL_FILE
-        values = np.ones((5, MappedRows.open(cold)["fields"].dim), np.float32)
+        values = np.ones((5, MappedRows.open(TensorFile(cold))["fields"].dim), np.float32)
         add_rows(cold, {"fields": coalesce(ids, values)})
         warm = (*TRAIN, f"--set=model.weights=cold/{MODEL_FILE}")
         cluster.command("user", *warm, "--output", "attached")
@@ -61,5 +62,5 @@ def test_a_detached_warm_start_begins_with_the_submitters_rows(
         cluster.command("user", "runs", "attach", name, "--output", "detached")
     assert sha256(home / "detached" / MODEL_FILE) == sha256(home / "attached" / MODEL_FILE)
     assert np.array_equal(
-        MappedRows.open(home / "detached" / MODEL_FILE)["fields"].lookup(ids), values
+        MappedRows.open(TensorFile(home / "detached" / MODEL_FILE))["fields"].lookup(ids), values
     )

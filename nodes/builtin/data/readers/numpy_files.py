@@ -1,7 +1,8 @@
 """Reads untrusted .npz and .npy files without unpickling or evaluating anything.
 
 numpy allocates as much memory as a header declares, so headers are first checked against the file
-size. Large arrays are mapped read-only instead of being read.
+size. A large array is mapped from a temporary copy, because a mapping of the file itself would kill the
+process if the file were overwritten.
 """
 
 from __future__ import annotations
@@ -9,12 +10,11 @@ from __future__ import annotations
 import contextlib
 import lzma
 import math
-import mmap
 import struct
 import tokenize
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -30,8 +30,6 @@ from paramserver.base import open_file, regular_file_size
 MAX_HEADER_CHARS = 1000
 """The .npy header size limit. numpy writes fewer than 800 characters for any numeric array."""
 
-_LOCAL_HEADER = 30
-"""The size of the fixed part of a zip member's header, in bytes."""
 _UNSUPPORTED_KINDS = {"O": "objects", "M": "dates", "m": "durations", "V": "records"}
 """Descriptions of the unsupported dtype kinds."""
 _HEADER_ERRORS = (
@@ -83,7 +81,7 @@ def _open_archive(path: Path) -> Iterator[zipfile.ZipFile]:
 def read_npy(path: Path) -> npt.NDArray[Any]:
     """Read an .npy file; raises the same errors as `read_npz`."""
     with translate_file_errors(path), open_file(path) as file:
-        return _read_array(str(path), file, regular_file_size(path), lambda: _map(path))
+        return _read_array(str(path), file, regular_file_size(path))
 
 
 def _read_member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray[Any]:
@@ -104,33 +102,11 @@ def _read_member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray
             "bytes): save it uncompressed with numpy.savez"
         )
     with archive.open(info) as file:
-
-        def map_member() -> mmap.mmap | memoryview | bytes:
-            if info.compress_type != zipfile.ZIP_STORED:
-                return decompression.read_bounded(file, info.file_size)
-            while file.read(decompression.CHUNK_BYTES):  # checks the CRC
-                pass
-            content = _map(path)
-            # The member follows its local header, which ends with two fields of variable length.
-            lengths = struct.unpack_from("<HH", content, info.header_offset + _LOCAL_HEADER - 4)
-            start = info.header_offset + _LOCAL_HEADER + sum(lengths)
-            return memoryview(content)[start : start + info.file_size]
-
-        return _read_array(location, file, info.file_size, map_member)
+        return _read_array(location, file, info.file_size)
 
 
-def _map(path: Path) -> mmap.mmap:
-    with path.open("rb") as file:
-        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-
-
-def _read_array(
-    location: str, file: IO[bytes], size: int, map_all: Callable[[], Any]
-) -> npt.NDArray[Any]:
-    """Read one array in .npy format from a stream of ``size`` bytes.
-
-    For a large array, ``map_all`` is called instead, and must return the whole stream as a buffer.
-    """
+def _read_array(location: str, file: IO[bytes], size: int) -> npt.NDArray[Any]:
+    """Read one array in .npy format from a stream of ``size`` bytes."""
     shape, fortran_order, dtype = _read_header(location, file)
     start = file.tell()
     if math.prod(shape) * dtype.itemsize != size - start:
@@ -138,7 +114,9 @@ def _read_array(
     file.seek(0)
     try:
         if size > decompression.MAX_READ_BYTES:
-            values = np.frombuffer(map_all(), dtype, math.prod(shape), start)
+            values = np.frombuffer(
+                decompression.read_bounded(file, size), dtype, math.prod(shape), start
+            )
             return values.reshape(shape, order="F" if fortran_order else "C")
         array: npt.NDArray[Any] = npy.read_array(file, max_header_size=MAX_HEADER_CHARS)
     except MemoryError:

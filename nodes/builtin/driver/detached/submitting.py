@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
+import tempfile
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
@@ -15,7 +16,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.run import RECIPE_FILE, Progress, join_options, peer_config
 from paramserver.base import echo
-from paramserver.checkpoint import ObjectUrl, encode_manifest, is_ahead
+from paramserver.checkpoint import ObjectUrl, encode_manifest, is_ahead, write_rows
 from paramserver.config import read_secret
 from paramserver.errors import (
     BadCheckpoint,
@@ -45,7 +46,7 @@ FINGERPRINT_INPUT = "fingerprint"
 WEIGHTS_INPUT = "weights.f32"
 """The submitted file with the initial weights of a warm start."""
 ROWS_INPUT = "rows.safetensors"
-"""The submitted model file of a warm start, if the run starts from that model's sparse rows."""
+"""The submitted file with the sparse rows of a warm start."""
 
 
 def _connect(
@@ -133,8 +134,6 @@ async def _submit(
     }
     if plan.weights is not None:
         files[WEIGHTS_INPUT] = plan.weights.tobytes
-    if plan.rows and recipe.model.weights is not None:
-        files[ROWS_INPUT] = recipe.model.weights
     if plan.resume is not None:
         checkpoint = plan.resume.checkpoint
         await _check_replaceable(runs, plan.run, checkpoint.manifest.folder)
@@ -150,7 +149,12 @@ async def _submit(
             )
         if (checkpoint.home / EVENTS_FILE).is_file():
             files[EVENTS_FILE] = checkpoint.home / EVENTS_FILE
-    with Progress("copying to the cluster", len(files), "files") as progress:
+    with contextlib.ExitStack() as stack:
+        if plan.rows:  # the file that they came from may have been overwritten since
+            rows = Path(stack.enter_context(tempfile.TemporaryDirectory())) / ROWS_INPUT
+            await asyncio.to_thread(write_rows, rows, plan.rows)
+            files[ROWS_INPUT] = rows
+        progress = stack.enter_context(Progress("copying to the cluster", len(files), "files"))
         return await runs.submit(
             plan.run, recipe.dump(), files, driver, lambda: progress.advance(1)
         )

@@ -14,6 +14,7 @@ from nodes.builtin.data import Dataset
 from nodes.builtin.driver.resume import resume_plan
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.models.file import open_model
 from nodes.builtin.models.warm_start import matching_rows
 from nodes.builtin.recipe.config import Recipe
 from paramserver.base import Floats
@@ -87,7 +88,7 @@ class SuccessorSession(TrainingSession):
         log = log or RunLog(open_log(directory))
         plan = replace(task.plan(run), weights=weights, cluster_options=(), log=log)
         if rows is not None:
-            plan = replace(plan, rows=matching_rows(task.model, rows))
+            plan = replace(plan, rows=matching_rows(task.model, open_model(rows)))
         if (checkpoint := log.latest()) is not None:
             if checkpoint.spec.name != run:
                 raise BadCheckpoint(f"{checkpoint.directory.name} is not a checkpoint of run {run}")

@@ -31,7 +31,6 @@ def sparse_layer(
     g: OnnxGraph, layer: SparseLayer, weights: Sequence[Floats], entries: Entries, rows: MappedRows
 ) -> Tensor:
     """Add an embedding bag, a linear model, a factorization machine or a sparse embedding."""
-    rows.verify()
     keys, matrix = rows.arrays
     index = dict(zip(ids_of(keys).tolist(), range(len(keys)), strict=True))
     table = np.vstack([matrix, np.zeros((1, rows.dim), np.float32)])  # for the ids without a row

@@ -1,7 +1,6 @@
 """The ``pyspark.ml`` model: predicts on the executors, and is saved as an ordinary model file."""
 
 import atexit
-import mmap
 import shutil
 import tempfile
 import uuid
@@ -20,7 +19,7 @@ from pyspark.sql.functions import arrow_udf, struct
 
 from nodes.builtin.data.readers.tabular.spark import select_columns, vector_columns
 from nodes.builtin.inference.spark_outputs import SparkOutputs
-from nodes.builtin.inference.trained import TrainedModel, load
+from nodes.builtin.inference.trained import TrainedModel, load, write_trained
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.errors import DataError, ModelError
 from paramserver.base import did_you_mean, translate_spark_errors
@@ -91,12 +90,6 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
         super().__init__()
         self.model: TrainedModel = load(path)
         self.result: Result | None = None
-        with self.model.path.open("rb") as file:  # the run's directory may be temporary
-            self._file: bytes | mmap.mmap = (
-                mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-                if self.model.rows
-                else file.read()
-            )
         self._outputs = SparkOutputs(self.model)
         self.setParams(**params)
 
@@ -138,14 +131,14 @@ class SparkModel(Model, OutputParams, MLReadable, MLWritable):
 
     @cached_property
     def _artifact(self) -> Path:
-        """A temporary copy of the model file, for Spark to distribute to its executors.
+        """A temporary file with the model, for Spark to save or to distribute to its executors.
 
-        The copy is kept until the process exits, because an executor may fetch it at any time.
+        The file is kept until the process exits, because an executor may fetch it at any time.
         """
         directory = tempfile.mkdtemp(prefix="paramserver-spark-")
         atexit.register(shutil.rmtree, directory, ignore_errors=True)
         path = Path(directory) / f"model-{uuid.uuid4().hex}.safetensors"
-        path.write_bytes(self._file)
+        write_trained(path, self.model)
         return path
 
     def write(self) -> Any:
@@ -171,9 +164,9 @@ class _Writer(DefaultParamsWriter):
             system, file = _model_file(self.sparkSession, path)
             stream = system.create(file, False)
             try:
-                content = self.instance._file
-                for start in range(0, len(content), COPY_BYTES):
-                    stream.write(content[start : start + COPY_BYTES])
+                with self.instance._artifact.open("rb") as local:
+                    while piece := local.read(COPY_BYTES):
+                        stream.write(piece)
             finally:
                 stream.close()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import mmap
 import os
@@ -16,8 +15,9 @@ from safetensors.numpy import load_file, save_file
 
 from paramserver.checkpoint import row_checksums
 from paramserver.checkpoint import rows as row_files
-from paramserver.checkpoint.rows import MappedRows, add_rows, row_tensors
-from paramserver.checkpoint.tensors import MappedTensors, extend_safetensors, write_safetensors
+from paramserver.checkpoint.rows import MappedRows, RowWriter, add_rows, row_tensors
+from paramserver.checkpoint.tensor_files import TensorFile
+from paramserver.checkpoint.tensors import extend_safetensors, write_safetensors
 from paramserver.config.spec.rows import coalesce, keys_of
 from paramserver.errors import BadCheckpoint
 
@@ -39,9 +39,9 @@ def test_added_rows_are_found_and_the_dense_model_is_kept(
 ) -> None:
     ids = np.array([-(2**63), 2**63 - 1, 0, *rng.integers(1, 2**62, 98)], np.int64)
     values = rng.normal(size=(101, 3)).astype(np.float32)
-    assert MappedRows.open(model) == {}
+    assert MappedRows.open(TensorFile(model)) == {}
     add_rows(model, {"user.id": coalesce(ids, values), "none": coalesce(ids[:0], values[:0, :2])})
-    tables = MappedRows.open(model)
+    tables = MappedRows.open(TensorFile(model))
     assert {n: (len(t), t.dim) for n, t in tables.items()} == {"user.id": (101, 3), "none": (0, 2)}
     picks = rng.integers(0, 101, 300)
     assert np.array_equal(tables["user.id"].lookup(ids[picks]), values[picks])
@@ -53,15 +53,18 @@ def test_added_rows_are_found_and_the_dense_model_is_kept(
         assert file.metadata() == {"b": "1", "a": "2"}
 
 
-def test_the_file_does_not_depend_on_how_rows_arrive(
-    model: Path, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_file_does_not_depend_on_how_rows_arrive(model: Path, rng: np.random.Generator) -> None:
     copy = model.with_name("copy.safetensors")
     copy.write_bytes(model.read_bytes())
     tables = {name: coalesce(np.arange(900), rng.random((900, 3), np.float32)) for name in "ab"}
     add_rows(model, tables)
-    monkeypatch.setattr(row_files, "BLOCK_BYTES", 140)
-    add_rows(copy, dict(reversed(MappedRows.open(model).items())))
+    with extend_safetensors(
+        copy, copy, row_tensors("b", 900, 3) | row_tensors("a", 900, 3)
+    ) as writer:
+        for name in "ba":
+            rows = RowWriter(writer, name, 900, 3)
+            for start in range(0, 900, 7):
+                rows.append(tables[name].part(start, start + 7))
     assert copy.read_bytes() == model.read_bytes()
 
 
@@ -71,7 +74,7 @@ def test_a_wrong_number_of_rows_leaves_the_file_unchanged(model: Path, rows: int
         with extend_safetensors(model, model, row_tensors("a", 3, 1)) as writer:
             writer.append("rows.a.keys", np.arange(rows, dtype=np.uint64))
             writer.append("rows.a.weights", np.zeros(3, np.float32))
-            writer.append("rows.a.checksums", np.zeros(1, np.uint64))
+            writer.append("rows.a.checksums", np.zeros(2, np.uint64))
 
     before = model.read_bytes()
     with pytest.raises(ValueError, match="than declared"):
@@ -100,46 +103,39 @@ def test_malformed_rows_are_refused(model: Path, keys: Any, weights: Any, reason
     tensors = {"rows.a.keys": keys, "rows.a.weights": weights}
     save_file({name: array for name, array in tensors.items() if array is not None}, model)
     with pytest.raises(BadCheckpoint, match=reason):
-        list(MappedRows.open(model)["a"].blocks())
+        list(MappedRows.open(TensorFile(model))["a"].blocks())
 
 
 @pytest.mark.parametrize("tensor", ["keys", "weights", "checksums"])
 def test_a_flipped_bit_never_gives_a_wrong_row(
     model: Path, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch, tensor: str
 ) -> None:
-    """A damaged key also misleads the searches for others. Lookups check only the pages they need."""
     monkeypatch.setattr(row_checksums, "PAGE_BYTES", 48)
-    monkeypatch.setattr(row_files, "SMALL_TABLE", 0)
-    monkeypatch.setattr(row_files, "CHECKED_KEYS", 1)
+    monkeypatch.setattr(row_files, "BLOCK_BYTES", 100)
+    write_safetensors(model, DENSE, {"checksum": "1"})
     ids, values = np.arange(31), rng.random((31, 2), np.float32)
     add_rows(model, {"a": coalesce(ids, values)})
     intact = model.read_bytes()
-    start, stop = MappedTensors(model)._spans[f"rows.a.{tensor}"]
+    start, stop = TensorFile(model)._spans[f"rows.a.{tensor}"]
     for at in range(start + 7, stop, 8):
         model.write_bytes(intact[:at] + bytes([intact[at] ^ 0x80]) + intact[at + 1 :])
-        table, served = MappedRows.open(model)["a"], 0
-        for id_ in ids:
-            with contextlib.suppress(BadCheckpoint):
-                assert (table.lookup(ids[id_ : id_ + 1]) == values[id_]).all()
-                served += 1
-        assert 0 < served < len(ids)
         with pytest.raises(BadCheckpoint, match="sparse table 'a' is corrupt"):
-            table.verify()
+            MappedRows.open(TensorFile(model))
 
 
 def test_files_that_are_not_models_are_refused(model: Path) -> None:
     for content in (b"", b"\xff" * 64, model.read_bytes()[:-1]):
         model.write_bytes(content)
         with pytest.raises(BadCheckpoint, match="not a safetensors file"):
-            MappedRows.open(model)
+            MappedRows.open(TensorFile(model))
     os.mkfifo(pipe := model.with_name("pipe"))
     with pytest.raises(BadCheckpoint, match="a pipe"):
-        MappedRows.open(pipe)
+        MappedRows.open(TensorFile(pipe))
 
 
-def test_a_lookup_reads_few_pages_of_a_huge_file(model: Path) -> None:
-    """The weights are a hole of 16 GiB, which takes no room on the disk."""
-    count, dim = 1 << 18, 1 << 14
+def test_a_large_table_takes_little_memory(model: Path) -> None:
+    """The weights are a hole of 256 MiB."""
+    count, dim = 1 << 12, 1 << 14
     end = count * (8 + 4 * dim)
     tensors = {
         "rows.a.keys": {"dtype": "U64", "shape": [count], "data_offsets": [0, 8 * count]},
@@ -157,6 +153,6 @@ def test_a_lookup_reads_few_pages_of_a_huge_file(model: Path) -> None:
         return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
     before = resident()
-    table = MappedRows.open(model)["a"]
+    table = MappedRows.open(TensorFile(model))["a"]
     assert table.lookup(np.arange(10))[:, 0].tolist() == [0] * 7 + [3, 0, 0]
     assert resident() - before < 64 << 20

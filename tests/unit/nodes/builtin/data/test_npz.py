@@ -12,6 +12,7 @@ import pytest
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.builtin.data.arrays.saving import write_arrays, write_minibatches
 from nodes.builtin.data.readers import decompression
+from nodes.builtin.data.readers.numpy_files import read_npy, read_npz
 from nodes.errors import DataError
 from paramserver.errors import NotReady, UserError
 from tests.harness.tables import read_inputs
@@ -320,3 +321,14 @@ def test_held_out_split_with_another_shape_is_rejected(path: Path) -> None:
 def test_labels_without_features_are_rejected(path: Path, alone: str) -> None:
     text = load_error(path, {"x": X, "y": Y, alone: Y[:5]})
     assert f"no array {alone.replace('y', 'x', 1)!r} (found: x, y, {alone})" in text
+
+
+def test_a_large_array_outlives_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nodes.builtin.data.readers.decompression.MAX_READ_BYTES", 1000)
+    x = np.arange(5000.0).reshape(50, 100)
+    np.save(tmp_path / "x.npy", x)
+    np.savez(tmp_path / "x.npz", x=x)
+    arrays = read_npy(tmp_path / "x.npy"), read_npz(tmp_path / "x.npz", ["x"])["x"]
+    np.save(tmp_path / "x.npy", -x)
+    np.savez(tmp_path / "x.npz", x=-x)
+    assert all(np.array_equal(array, x) for array in arrays)

@@ -99,7 +99,7 @@ def test_fine_tuning_reports_fields_that_moved(tmp_path: Path, header: str, move
         test=0.0,
         drop=["shop"] * moved,
     ).schema
-    line = warm_start(base.model, base.path, base.weights.copy(), schema)
+    line, _ = warm_start(base.model, base.path, base.weights.copy(), schema)
     assert ("the columns 'city', 'site' take the places of others" in line) == moved
     with pytest.raises(ModelError, match=r"is a directory"):
         warm_start(base.model, tmp_path, base.weights.copy(), schema)

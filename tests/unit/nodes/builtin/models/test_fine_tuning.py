@@ -54,7 +54,7 @@ def start(
     data = load_dataset(load_recipe(document, environ={}).config.data, read_pretrained(base.path))
     model = Model.for_dataset(ModelConfig.model_validate(network), data)
     weights = model.initial_weights(9)
-    line = warm_start(model, base.path, weights, data.schema)
+    line, _ = warm_start(model, base.path, weights, data.schema)
     write_model(path.with_suffix(".safetensors"), weights, model, data.schema, "{}")
     return nodes.load(path.with_suffix(".safetensors")), data, line
 
@@ -237,7 +237,7 @@ def test_a_table_that_was_prepared_without_the_model_is_reported(base: TrainedMo
     later = csv_text(pumps(1, ["north", "south", "west"], ["b", "c", "d"]))
     data = load_text(base.path.with_name("later.csv"), later)
     model = Model.for_dataset(ModelConfig.model_validate(NETWORK), data)
-    line = warm_start(model, base.path, model.initial_weights(0), data.schema)
+    line, _ = warm_start(model, base.path, model.initial_weights(0), data.schema)
     assert "the features are scaled differently" in line
 
 

@@ -12,7 +12,7 @@ from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model
 from nodes.builtin.models.forward import HostForward
-from nodes.builtin.models.warm_start import matching_rows, warm_start
+from nodes.builtin.models.warm_start import warm_start
 from nodes.errors import ModelError
 from paramserver.checkpoint.rows import add_rows
 from paramserver.checkpoint.tensors import write_safetensors
@@ -29,7 +29,7 @@ def test_another_scale_is_reported(tmp_path: Path, rng: np.random.Generator, sam
     )
     write_model(path, model.initial_weights(1), model, schema, "{}")
     other, weights = replace(schema, transform=Transform(), target=None), model.initial_weights(2)
-    line = warm_start(model, path, weights, schema if same else other)
+    line, _ = warm_start(model, path, weights, schema if same else other)
     assert ("the features and the targets are scaled differently" in line) != same
     np.testing.assert_array_equal(weights, model.initial_weights(1))
 
@@ -42,7 +42,7 @@ def test_characters_are_matched_by_name(tmp_path: Path, vocabulary: str) -> None
     trained, weights = old.initial_weights(1) + np.float32(0.1), new.initial_weights(2)
     schema = Schema("classification", (3,), 4, tuple("abcd"), positions=3)
     write_model(tmp_path / "old.safetensors", trained, old, schema, "{}")
-    message = warm_start(
+    message, _ = warm_start(
         new, tmp_path / "old.safetensors", weights, replace(schema, class_names=tuple(vocabulary))
     )
 
@@ -62,7 +62,7 @@ def test_reordered_classes_are_matched_or_reported(tmp_path: Path, is_dense: boo
     model = Model(ModelConfig.model_validate({"layers": layers}), (3,), 2)
     path, saved, weights = tmp_path / "old", model.initial_weights(1), model.initial_weights(2)
     write_model(path, saved, model, Schema("classification", (3,), 2, ("a", "b")), "{}")
-    line = warm_start(model, path, weights, Schema("classification", (3,), 2, ("b", "a")))
+    line, _ = warm_start(model, path, weights, Schema("classification", (3,), 2, ("b", "a")))
     assert ("matched by position" in line) != is_dense
     np.testing.assert_array_equal(weights, saved.reshape(3, 2)[:, ::-1].flat if is_dense else saved)
 
@@ -77,5 +77,6 @@ def test_sparse_tables_are_matched_by_name_and_dimension(tmp_path: Path) -> None
     with pytest.raises(ModelError, match="no tensor matches"):
         warm_start(model, path, model.initial_weights(1), schema)
     add_rows(path, {"fields": blocks[4]})
-    assert "rows: 5 in layer fields" in warm_start(model, path, model.initial_weights(1), schema)
-    assert [*matching_rows(model, path)] == ["fields"]
+    line, rows = warm_start(model, path, model.initial_weights(1), schema)
+    assert "rows: 5 in layer fields" in line
+    assert [*rows] == ["fields"]

@@ -16,6 +16,7 @@ from paramserver.checkpoint.runs import export as exports
 from paramserver.checkpoint.runs.export import ModelExport
 from paramserver.checkpoint.runs.warm_start import WarmStart
 from paramserver.checkpoint.slices import files
+from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer, coalesce
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
@@ -49,7 +50,7 @@ async def test_files_in_any_order_give_the_model_that_they_were_made_from(
     write_safetensors(source, {}, {})
     add_rows(source, {"a": coalesce(ids, values)})
     spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES, rows=ROWS, row_slices=3)
-    start = WarmStart(spec, WEIGHTS, MappedRows.open(source))
+    start = WarmStart(spec, WEIGHTS, MappedRows.open(TensorFile(source)))
     names = [(i, n) for i, stored in enumerate(start.slices) for n in range(len(stored.files))]
     assert len(names) > 3 * spec.slices
     with ModelExport(spec, tmp_path, calls) as export:
@@ -62,7 +63,7 @@ async def test_files_in_any_order_give_the_model_that_they_were_made_from(
         export.save(model, lambda path: write_safetensors(path, {"dense": weights}, {}))
     np.testing.assert_array_equal(weights, WEIGHTS)  # the check for divergence uses them afterward
     np.testing.assert_array_equal(load_file(model)["dense"], WEIGHTS)
-    tables = MappedRows.open(model)
+    tables = MappedRows.open(TensorFile(model))
     assert {name: len(rows) for name, rows in tables.items()} == {"a": 100, "empty": 0}
     np.testing.assert_array_equal(tables["a"].lookup(ids), values)
     assert {*await calls.run(lambda: [*tmp_path.iterdir()])} == {source, model}
