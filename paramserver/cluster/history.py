@@ -24,7 +24,7 @@ from __future__ import annotations
 import secrets
 
 from paramserver.base import PeerId, join_first
-from paramserver.cluster.map import MAX_ENDED_RUNS, Block, ClusterMap, TableEntry
+from paramserver.cluster.map import MAX_ENDED_RUNS, Block, ClusterMap, RunEntry, TableEntry
 from paramserver.cluster.messages import MapVersion
 
 MAX_TIMELINES = 64
@@ -146,15 +146,14 @@ def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> 
     ours = [] if held.has_seen(stored.version) else _unseen(stored, held)
     ours += [name for name in stored.tables if name in held.tables]  # not dropped by either
     members = [*dict.fromkeys((*held.members, *stored.members))]
-    tables, runs = {}, {}
+    tables, runs = dict[str, TableEntry](), dict[str, RunEntry]()
     for source, names in ((held, theirs), (stored, ours)):
         index = [members.index(member) for member in source.members]
         for name, entry in source.tables.items():
             if name not in names or name in tables:
                 continue
             blocks = tuple(_renumbered(block, index) for block in entry.blocks)
-            fields = {key: getattr(entry, key) for key in TableEntry.model_fields}
-            tables[name] = TableEntry(**fields | {"blocks": blocks})  # a copy would keep its caches
+            tables[name] = entry.with_blocks(blocks)
             if (run := source.run_of(name)) is not None:
                 block = _renumbered(Block(0, run.chain, run.chain_version, run.joining), index)
                 runs[run.name] = run.model_copy(

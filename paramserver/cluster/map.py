@@ -213,6 +213,11 @@ class TableEntry(FrozenModel):
         """
         return spec.model_dump(mode="json", exclude_defaults=True)
 
+    def with_blocks(self, blocks: tuple[Block, ...]) -> TableEntry:
+        """Return this entry with other chains. Unlike `model_copy`, it keeps no cached property."""
+        fields = {key: getattr(self, key) for key in TableEntry.model_fields}
+        return TableEntry.model_validate(fields | {"blocks": blocks})
+
     @cached_property
     def slices(self) -> int:
         """The number of slices."""
@@ -591,15 +596,7 @@ class ClusterMap(FrozenModel):
                 update={"chain": indices, "chain_version": chain_version, "joining": joining}
             )
         tables = {
-            name: TableEntry(
-                spec=entry.spec,
-                attempt=entry.attempt,
-                blocks=_merge_blocks(blocks[ChainOwner("table", name)]),
-                creation=entry.creation,
-                replicas=entry.replicas,
-                storage=entry.storage,
-                timeline=entry.timeline,
-            )
+            name: entry.with_blocks(_merge_blocks(blocks[ChainOwner("table", name)]))
             for name, entry in self.tables.items()
         }
         return self.revised(members=tuple(members), tables=tables, runs=runs)._validated()
