@@ -9,6 +9,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
     vectors           linear algebra on the shards, for solvers
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     routing, retry    send a request to the slices' primaries, and retry it after a failure
+    window            limits the pushes that a handle has in flight
     steps             pushes the partial sums of a BSP step, and waits for the step
     versions          makes a pull of a BSP table return one step from all slices
     rows              pulls rows, and lays out the rows of a push

@@ -19,11 +19,14 @@ SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
 class Deadline:
     """The time at which an operation stops retrying.
 
-    It is ``timeout`` seconds after the operation started, or after the last call of `restart`.
+    It is ``timeout`` seconds after the operation started, or after the last call of `restart`. An
+    operation that queues behind others also passes ``progressed_at``, which returns the event loop time
+    at which the last of them completed. The deadline is at least ``timeout`` seconds after that.
     """
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, timeout: float, progressed_at: Callable[[], float] | None = None) -> None:
         self.timeout = timeout
+        self._progressed_at = progressed_at
         self._time = asyncio.get_running_loop().time
         self._at = self._time() + timeout
         self.frozen = False
@@ -36,6 +39,8 @@ class Deadline:
     @property
     def remaining(self) -> float:
         """Seconds until the deadline; negative once it has passed."""
+        if self._progressed_at is not None:
+            self._at = max(self._at, self._progressed_at() + self.timeout)
         return self._at - self._time()
 
 

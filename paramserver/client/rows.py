@@ -29,7 +29,7 @@ class PulledRows:
 
     Attributes:
         weights: For each sparse table, float32 [keys, dim].
-        versions: The oldest version that was read of each slice, by slice index.
+        versions: The oldest version that was read of each slice that was asked, by slice index.
         steps: The BSP steps of all versions that were read.
     """
 
@@ -45,6 +45,9 @@ async def pull_rows(
 
     ``keys`` has an array of distinct, ascending keys for each sparse table. See `PullRows` for the
     options. A large pull takes several requests per shard, and the table may change between them.
+
+    Only the primaries that own any of the keys are asked, except when a worker trains on a BSP table.
+    Its next push relies on every slice having reached the step that it has read, so it asks them all.
 
     Raises:
         RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
@@ -81,8 +84,22 @@ async def pull_rows(
                 pulled.steps.add(version.step)
             call.retry.deadline.restart()
 
-    await router.send_to_all(send)
+    needs_all = spec.consistency == "bsp" and not zeros
+    await router.send_to_all(send, slices=None if needs_all else _slices_with_keys(router, offsets))
     return pulled
+
+
+def _slices_with_keys(router: Router, offsets: Sequence[Sequence[int]]) -> list[int] | None:
+    """Return the slices to ask for keys that are divided at ``offsets``; None if there are no keys.
+
+    A slice without keys is included if it lies between two that share a request, because leaving it out
+    would split that request in two.
+    """
+    slices: list[int] = []
+    for group in router.groups():
+        if used := [i for i in group.indices if any(at[i] < at[i + 1] for at in offsets)]:
+            slices += range(used[0], used[-1] + 1)
+    return slices or None
 
 
 class RowPayload:

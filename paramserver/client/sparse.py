@@ -117,13 +117,19 @@ class SparseTableClient:
 
     @property
     def step(self) -> int:
-        """The BSP step that the table was at in the last `pull`; a restarted worker resumes there."""
+        """The BSP step that the table was at in the last `pull`; a restarted worker resumes there.
+
+        After a pull with ``training=False``, it is only the step of the slices that own the ids.
+        """
         return self._table.step
 
     async def pull(self, ids: object, *, step: int | None = None, training: bool = True) -> Floats:
         """Pull the rows with the given ids. Pulling an id that has no row does not create a row.
 
         In BSP, all rows are those of one step. Otherwise, each row is one version of that row.
+
+        Only the shards that own the ids are asked. In BSP, that needs ``training=False``, because a
+        worker must know that its step has begun on every shard.
 
         Args:
             ids: Integers of any shape; they may repeat.
@@ -167,7 +173,7 @@ class SparseTableClient:
         """Send the gradients of rows, and wait until the optimizer has applied them on every shard.
 
         The gradients of an id that repeats are summed first. Failed requests are retried under the same
-        ID, so one call applies them at most once.
+        ID, so one call applies them at most once. Concurrent calls wait as in `TableClient.push`.
 
         Args:
             ids: Integers of any shape. The distinct ids and their gradients may take up to 64 MiB.
@@ -223,8 +229,8 @@ class SparseTableClient:
                 replicated until the step completes, and duplicates are ignored.
         """
         rows = (self._gradients(ids, gradients),)
-        return await self._table.push_microbatch(
-            _NO_ELEMENTS, rows=rows, step=step, microbatch=microbatch, examples=examples
+        return await self._table.push_microbatch_with_rows(
+            _NO_ELEMENTS, rows, step, microbatch, examples
         )
 
     async def checkpoint(self) -> None:

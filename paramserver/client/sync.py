@@ -23,7 +23,7 @@ from paramserver.client.results import PushResult
 from paramserver.client.sparse import SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
-from paramserver.cluster import CLIENT_CLOSED_MESSAGE
+from paramserver.cluster import CLIENT_CLOSED_MESSAGE, ClusterMap
 from paramserver.config import DEFAULT_ROW_SLICES, Optimizer, SparseOptimizer, SparseOptimizerName
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
 
@@ -219,23 +219,29 @@ class SyncTable(_SyncHandle[TableClient]):
         """
         return self._client.call(self._table.pull(step=step))
 
-    def push(self, gradient: object, *, scale: float = 1.0) -> PushResult:
+    def push(
+        self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
+    ) -> PushResult:
         """Send a gradient, and block until the optimizer has applied it on every shard.
 
         Args:
             gradient: Arrays with the table's structure and shapes; cast to float32.
             scale: A multiplier applied to the gradient before the optimizer step.
+            learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
 
         Returns:
             The push's staleness (in updates) and the number of duplicates, each summed over the slices.
 
         Raises:
-            UserError: The gradient does not match the table's shapes.
+            UserError: The gradient does not match the table's shapes, or ``scale`` or
+                ``learning_rate`` is out of range.
             NonFinite: The gradient or the update contains NaN or infinity.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
         on_host = _to_host(self.name, gradient)
-        return self._client.call(self._table.push(on_host, scale=scale))
+        return self._client.call(
+            self._table.push(on_host, scale=scale, learning_rate=learning_rate)
+        )
 
     def push_microbatch(
         self, gradient: object, *, step: int, microbatch: int, examples: int = 1
@@ -364,6 +370,10 @@ class SyncClient:
     def tables(self) -> dict[str, int]:
         """Return the number of elements in each table, by name. A sparse table is listed with 0."""
         return self.call(self._client.tables())
+
+    def cluster_map(self) -> ClusterMap:
+        """Fetch the current cluster map: the tables, and the peers that hold their slices."""
+        return self.call(self._client.cluster_map())
 
     def open_table(self, name: str) -> SyncTable:
         """Open an existing table.

@@ -5,6 +5,7 @@ Each push has a unique ID that its retries reuse, so the shards can deduplicate 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -22,9 +23,12 @@ from paramserver.client.steps import PartialSum, StepPush, body_for
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
+from paramserver.client.window import PushWindow
 from paramserver.config import MAX_RATE, Keys, Rows, TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
+    NotReady,
+    RequestFailed,
     ShardFull,
     StaleSequence,
     UserError,
@@ -67,14 +71,13 @@ class TableClient:
 
     def __init__(self, router: Router, me: PeerId) -> None:
         self.name, self.router, self.me = router.table, router, me
-        self._sequence = 0
-        self._in_flight: set[int] = set()
+        self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
 
     def __repr__(self) -> str:
-        return f"<TableClient {self.name!r}, {self._sequence} pushes>"
+        return f"<TableClient {self.name!r}, {self._window.opened} pushes>"
 
     @property
     def size(self) -> int:
@@ -246,8 +249,12 @@ class TableClient:
         `paramserver.client.rows.pull_rows` describes the arguments.
         """
         pulled = await pull_rows(self.router, keys, step=step, zeros=zeros, in_step=in_step)
-        versions = [version for _, version in sorted(pulled.versions.items())]
-        self._pulled, self._step = [v.n for v in versions], min([v.step for v in versions])
+        # Every push updates every slice, so the slices that were not read are at about the same count.
+        read = pulled.versions
+        self._pulled = [min([version.n for version in read.values()])] * self.router.entry.slices
+        for index, version in read.items():
+            self._pulled[index] = version.n
+        self._step = min([version.step for version in read.values()])
         return pulled
 
     # Pushes
@@ -276,6 +283,8 @@ class TableClient:
         """Send a gradient, and wait until the optimizer has applied it on every shard.
 
         Failed requests are retried under the same ID, so one call applies its gradient at most once.
+        Any number of calls may be in progress: they wait for their turn, and do not time out while the
+        shards acknowledge others.
 
         Args:
             gradient: Arrays with the table's structure and shapes; cast to float32. Must not be
@@ -334,14 +343,10 @@ class TableClient:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
         payload = RowPayload(self.name, rows, count) if rows else None
         refusals: dict[int, str] = {}  # by slice
-        sequence = self._sequence
-        self._sequence += 1
-        self._in_flight.add(sequence)
-        # The shards forget all pushes below this number, so it must not pass a push that may still be
-        # retried. With pushes 7 and 9 in flight and push 8 acknowledged, it is 7.
-        acknowledged_below = min(self._in_flight)
         versions = computed_from or self._pulled or [0] * count
         sent: set[int] = set()
+        window = self._window
+        sequence = await window.open()
 
         async def send_part(call: GroupCall) -> PushReply:
             """Send the push to one group of slices, and wait until it is committed there.
@@ -360,7 +365,7 @@ class TableClient:
                 self.name,
                 *self.me,
                 sequence,
-                acknowledged_below,
+                window.acknowledged_below,
                 scale,
                 [PushedSlice(at, chains[at], versions[at]) for at in group.indices],
                 learning_rate=learning_rate,
@@ -406,18 +411,23 @@ class TableClient:
                 call.retry.deadline.restart()
             return replies
 
-        result, deadline = PushResult(), None if timeout is None else Deadline(timeout)
+        result = PushResult()
+        deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:
             for reply in chain(*await self.router.send_to_all(send, deadline, slices=slices)):
                 result.add(reply)
+            window.progressed_at = asyncio.get_running_loop().time()
+        except (RequestFailed, NotReady) as error:
+            window.fail_waiting(error)
+            raise
         finally:
-            self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again
+            window.close(sequence)
         if refusals:
             raise ShardFull(refusals[min(refusals)], slices=sorted(refusals))
         return result
 
     async def push_microbatch(
-        self, gradient: object, *, step: int, microbatch: int, examples: int = 1, rows: Rows = ()
+        self, gradient: object, *, step: int, microbatch: int, examples: int = 1
     ) -> PushResult:
         """Push the gradient of one microbatch of a BSP step, and wait until the step completes.
 
@@ -430,7 +440,6 @@ class TableClient:
             step: The step, counted from 0.
             microbatch: The index of the microbatch within the step, counted from 0.
             examples: The number of examples in the microbatch.
-            rows: The gradients of the sparse tables, if the table has any.
 
         Returns:
             The outcome, summed over slices.
@@ -443,6 +452,12 @@ class TableClient:
             DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
                 replicated until the step completes, and duplicates are ignored.
         """
+        return await self.push_microbatch_with_rows(gradient, (), step, microbatch, examples)
+
+    async def push_microbatch_with_rows(
+        self, gradient: object, rows: Rows, step: int, microbatch: int, examples: int
+    ) -> PushResult:
+        """Like `push_microbatch`, but also push ``rows``, the finite gradients of the sparse tables."""
         step, microbatch, examples = map(check_integer, (step, microbatch, examples))
         spec = self._spec
         if spec.consistency == "bsp" and microbatch >= spec.microbatches:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         SliceCodec,
         fits_event_loop,
     )
+    from paramserver.shard.dedup import MAX_UNACKED
     from paramserver.shard.loading import load_rows, require_room
     from paramserver.shard.memory import allocate_resident
     from paramserver.shard.pinning import (

@@ -241,7 +241,7 @@ class Ledger:
         async def on_push(client: WorkerTable, values: Any, **options: Any) -> PushResult:
             if options.get("rules") is None:
                 return await push(client, values, **options)
-            push_id = PushId(client.router.attempt, *client.me, client._sequence)
+            push_id = PushId(client.router.attempt, *client.me, client._window.opened)
             for index in options["slices"]:
                 self._record_push(client, push_id, index, values, options["rules"]().examples)
             result = await push(client, values, **options)

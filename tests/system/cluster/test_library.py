@@ -345,3 +345,27 @@ async def test_exist_ok_recreates_a_table_whose_exclusive_creator_rolls_back(
         with pytest.raises(DeadlineExceeded, match="no reply to Initialize"):
             await creating
         assert (await table.pull()).tolist() == [2.0]
+
+
+def test_threads_that_push_wait_for_their_turn(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in "client.window", "shard.dedup":
+        monkeypatch.setattr(f"paramserver.{module}.MAX_UNACKED", 4)
+    dense = client.create_table("dense", np.zeros(3), optimizer=Optimizer(learning_rate=0.5))
+    sparse = client.create_sparse_table("sparse", dim=1, optimizer="sgd", init_scale=0, slices=2)
+
+    def push(_: int) -> None:
+        dense.push(np.ones(3), learning_rate=1.0)
+        sparse.push([7], [[1.0]], learning_rate=1.0)
+
+    with ThreadPoolExecutor(50) as threads:
+        assert len([*threads.map(push, range(200))]) == 200
+    assert [*dense.pull(), *sparse.pull([7])[0]] == [-200] * 4
+
+
+async def test_more_concurrent_pushes_than_a_shard_tracks_are_each_applied_once(shard: str) -> None:
+    async with paramserver.connect(shard, timeout=30.0) as client:
+        table = await client.create_table("t", np.zeros(3), optimizer=ADD)
+        await asyncio.gather(*(table.push(np.ones(3)) for _ in range(5000)))
+        assert (await table.pull() == -5000).all()
