@@ -23,6 +23,8 @@ C = TypeVar("C")
 
 READ_LEASE_DURATION = 1.0
 """Seconds for which a primary may serve reads after sending a message that its chain acknowledged."""
+MAX_JOIN_LAG = 8
+"""Commits begin to wait for a joining replica once it lacks at most this many changes."""
 
 
 class ReplicaRole(Enum):
@@ -122,6 +124,9 @@ class Replica(Generic[C]):
         self._log: deque[C] = deque()  # recent changes that the successor may lack
         self._match_index: int | None = None  # successor's last index; None: needs a snapshot
         self._needs_acks = False  # True if commits wait for the successor
+        self._join_lag = (
+            math.inf
+        )  # the changes that a joining successor lacked after its last batch
         self._sent_seq = self._requested_seq = self._acked_seq = 0  # batch sequence numbers
         self._in_flight: tuple[Batch[C], float] | None = None
         self._lease_start = -math.inf
@@ -158,7 +163,7 @@ class Replica(Generic[C]):
         uncommitted ones. A joining successor needs a snapshot, and so does a backup during a handoff.
         """
         self.position = position
-        self._in_flight = None
+        self._in_flight, self._join_lag = None, math.inf
         self._needs_acks = position.successor is not None and not position.successor_joining
         self._needs_acks |= self._diverged  # which commits nothing, even at the tail
         if self._needs_acks and position.handoff:
@@ -294,7 +299,20 @@ class Replica(Generic[C]):
         self._truncate_log(self.last_index - batch.last_index)
         if self._needs_acks:
             self.commit_index = max(self.commit_index, batch.last_index)
-        self._needs_acks = True  # a joining successor too, once it has the snapshot
+        else:
+            self._end_round()
+
+    def _end_round(self) -> None:
+        """Decide whether commits wait for a joining successor, which has just acknowledged a batch.
+
+        If commits waited as soon as it had the snapshot, they would stop until it had also received all
+        changes since. So the successor catches up in rounds, as a new server does in Raft (Ongaro
+        2014, section 4.2.1), until it is nearly there. For example, 1,000 changes arrive during the
+        snapshot, 100 while those are sent, and then 10 and 1. If a round does not shrink the lag by a
+        quarter, the changes come about as fast as the successor takes them, and only waiting helps.
+        """
+        lag, before = len(self._log), self._join_lag
+        self._join_lag, self._needs_acks = lag, lag <= MAX_JOIN_LAG or lag > 0.75 * before
 
     def on_failure(self, batch: Batch[C]) -> None:
         """Record that ``batch`` was not acknowledged; the next batch will resend its changes."""
@@ -308,6 +326,11 @@ class Replica(Generic[C]):
         Changes are committed without waiting for such a replica.
         """
         return self._match_index is None and not self._needs_acks
+
+    @property
+    def is_in_rounds(self) -> bool:
+        """True if the next replica has its snapshot, but commits do not wait for it yet."""
+        return self._match_index is not None and not self._needs_acks
 
     @property
     def is_catching_up_successor(self) -> bool:

@@ -21,7 +21,7 @@ from paramserver.shard import dedup
 from paramserver.shard.messages import PullRows, Push
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
-from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.network import Fabric, Uplink
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 
@@ -181,3 +181,41 @@ def test_a_pull_asks_only_the_owners(microbatches: int | None) -> None:
             assert len(pulls) == len(cluster.members)
 
     simulate(test, 3)
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"),
+    [
+        ("paramserver.shard.rows.partition.MAX_BACKLOG_BYTES", 64 << 20),
+        ("paramserver.shard.rows.partition.MAX_BACKLOG_BYTES", 10_000),
+        ("paramserver.shard.replication.batching.MAX_CHANGES_BYTES", 5_000),
+    ],
+)
+def test_a_replica_that_joins_a_busy_slice_does_not_block_its_pushes(
+    limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The snapshot takes 8 s, during which the pushes change a quarter of the rows."""
+    monkeypatch.setattr(limit, value)
+    monkeypatch.setattr("paramserver.shard.replication.rows.MAX_INLINE_BYTES", 50_000)
+    monkeypatch.setattr("paramserver.shard.rows.scan.CHUNK_BYTES", 50_000)
+    rng, expected = np.random.default_rng(0), np.ones(20_000)
+
+    async def test(cluster: Cluster, client: Client) -> None:
+        loop, (primary, joiner) = cluster.fabric.loop, cluster.members
+        table = await client.create_sparse_table("t", dim=8, slices=1, **SUMS)
+        await table.push(np.arange(len(expected)), -np.ones((len(expected), 8)))
+        cluster.fabric.uplinks.append(Uplink({joiner.name}, 0.0, 100_000))
+        joiner.start()
+        view, longest, deadline = (await primary.running()).view, 0.0, loop.time() + 60
+        while len(view.map.tables["t"].chains[0]) < 2:
+            ids, started = rng.choice(len(expected), 20, replace=False), loop.time()
+            await table.push(ids, -np.ones((20, 8)))
+            expected[ids] += 1
+            longest = max(longest, loop.time() - started)
+            assert started < deadline
+            await asyncio.sleep(0.025)
+        assert longest < 0.5
+        primary.crash(silently=False)
+        assert (await table.pull(np.arange(len(expected))) == expected[:, None]).all()
+
+    simulate(test, 2, late=1)

@@ -200,7 +200,7 @@ def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -
     if batch.prev_index is None:
         entries = local.dedup.entries(0) if dedup is None else dedup.entries(local.index)
     vectors, ranges = _vector_delta(source.vectors, batch)
-    rows = _row_delta(source, batch) if body else None
+    rows = _row_delta(source, issued) if body else None
     message = _to_message(local, batch, entries, len(body), source, vectors, rows)
     return OutgoingBatch(local, issued, message, [*body, *ranges], local.primary, weights, rows)
 
@@ -221,7 +221,8 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
 def _sendable(batch: Batch[Change]) -> Batch[Change]:
     """Return a batch of changes to replicate, or a full snapshot if they exceed one message.
 
-    That many changes can accumulate while a slow first snapshot is being sent.
+    That many changes can accumulate while a slow first snapshot is being sent. Such a snapshot still
+    carries only the rows that have changed, because all rows might take as long again.
     """
     size = sum([2 * CHANGE_BYTES + len(c.worker) if c else CHANGE_BYTES for c in batch.changes])
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())

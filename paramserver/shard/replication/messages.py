@@ -86,7 +86,7 @@ class RowPiece(NamedTuple):
     """Describes one block of ``rows`` records in a replication message.
 
     ``store`` is the index of the slice's row store that the records belong to. ``update`` is the
-    position, among the batch's updates, of the update whose log contains them, or `SNAPSHOT_ROWS`.
+    position, among the batch's logs, of the log that contains them, or `SNAPSHOT_ROWS`.
     """
 
     update: Annotated[int, Field(ge=SNAPSHOT_ROWS)]
@@ -100,14 +100,16 @@ class RowsBatch(NamedTuple):
     Attributes:
         snapshot: True if the rows replace all rows of the slice. The batch's logs are undo logs in a
             snapshot, and redo logs otherwise.
-        updates: The number of most recent updates whose logs the batch contains.
+        updates: The number of most recent updates that the batch's logs cover.
+        logs: The number of logs. It is below ``updates`` if the oldest redo logs have been merged.
         pieces: The blocks in the message's body.
         transfer: The ID under which further pieces were sent ahead, in `StageRows`.
         staged: The number of pieces that were sent ahead.
     """
 
     snapshot: bool
-    updates: Annotated[int, Field(ge=0, le=1 << 16)]
+    updates: Count
+    logs: Annotated[int, Field(ge=0, le=1 << 16)]
     pieces: list[RowPiece]
     transfer: Count = 0
     staged: Count = 0

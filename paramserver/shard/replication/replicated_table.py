@@ -372,7 +372,7 @@ class ReplicatedTable:
             local.staged = None
         if batch.prev_index is not None and batch.last_index <= local.replica.last_index:
             return None  # a duplicate
-        if batch.prev_index is None and not rows.snapshot:
+        if batch.prev_index is None and not rows.snapshot and local.backup.rows is None:
             raise BadMessage(f"a snapshot of slice {self.name}/{batch.slice} lacks its rows")
         for piece, block in zip(rows.pieces, blocks, strict=True):
             self._add(local, incoming, piece, block)

@@ -102,6 +102,8 @@ class ReplicationStream(NamedTuple):
             message for as long as the message took, which leaves half of the time to updates.
         lane: Distinguishes streams that are otherwise equal; see `STEP_LANES`. Any of them may send any
             slice, because a slice has at most one batch in flight.
+        rounds: True for the stream on which a joining replica catches up after its snapshot. These
+            batches may be large, and must not delay those for which commits wait.
     """
 
     table: str
@@ -109,6 +111,7 @@ class ReplicationStream(NamedTuple):
     depth: int
     snapshots: bool
     lane: int = 0
+    rounds: bool = False
 
 
 @dataclass(slots=True)
@@ -225,13 +228,14 @@ class Replicator:
 
     def _on_change(self, table: str, position: Position) -> None:
         if position.successor is not None:
-            for snapshots in (False, True) if position.successor_joining else (False,):
-                stream = ReplicationStream(table, position.successor, position.depth, snapshots)
-                self._sender.wake(stream)
+            stream = ReplicationStream(table, position.successor, position.depth, False)
+            self._sender.wake(stream)
+            if position.successor_joining:
+                self._sender.wake(stream._replace(snapshots=True))
             replicated = self._tables.get(table)
             if replicated is not None and replicated.replays_on(position.successor):
                 for lane in range(1, min(STEP_LANES, len(replicated.slices) // 2)):
-                    self._sender.wake(stream._replace(snapshots=False, lane=lane))
+                    self._sender.wake(stream._replace(lane=lane))
 
     async def run(self) -> None:
         """Replicate changes and report to the leader, until cancelled."""
@@ -258,8 +262,12 @@ class Replicator:
         if not batches:
             return None
         acked = await self._deliver(replicated, stream, batches)
+        if (
+            stream.snapshots or stream.rounds
+        ):  # any of the slices may have gone on to another stream
+            for rounds in False, True:
+                self._sender.wake(stream._replace(snapshots=False, rounds=rounds))
         if acked and stream.snapshots:
-            self._sender.wake(stream._replace(snapshots=False))  # changes since the snapshot
             await asyncio.sleep(loop.time() - started)
         return acked
 
@@ -277,6 +285,7 @@ class Replicator:
             if local.replica.has_batch
             and local.sends_to(stream.successor, stream.depth)
             and local.replica.needs_snapshot == stream.snapshots
+            and local.replica.is_in_rounds == stream.rounds
         ]
         if not due:
             return []
@@ -301,11 +310,12 @@ class Replicator:
             stream.successor, ChainOwner("table", stream.table), stream.snapshots
         )
         failures, progressed = replicated.failed_transfers, False
+        commits_wait = not (stream.snapshots or stream.rounds)
 
         def on_progress(size: int) -> None:
             """Record ``size`` replicated bytes, so that waiting requests do not time out."""
             nonlocal progressed
-            if not stream.snapshots and failures[stream.successor] < MAX_FAILED_TRANSFERS:
+            if commits_wait and failures[stream.successor] < MAX_FAILED_TRANSFERS:
                 progressed = True
                 replicated.transferred += size
                 self._applier.published.notify(stream.table)

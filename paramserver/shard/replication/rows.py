@@ -38,7 +38,8 @@ class OutgoingRows:
 
     Attributes:
         snapshot: True if the rows replace all of the successor's rows.
-        updates: The number of updates whose logs are sent.
+        updates: The number of updates that the logs cover.
+        logs: The number of logs that are sent.
         inline: The pieces in the batch's message.
         ahead: The pieces of the logs that are sent before the batch.
         pinned: A pinned snapshot that is sent before the batch. The sender must release it.
@@ -47,6 +48,7 @@ class OutgoingRows:
 
     snapshot: bool
     updates: int
+    logs: int
     inline: Sequence[Piece]
     ahead: Sequence[Piece]
     pinned: RowSnapshot | None
@@ -59,7 +61,7 @@ class OutgoingRows:
         ``transfer`` is the ID of those requests.
         """
         pieces = [piece for piece, _ in self.inline]
-        return RowsBatch(self.snapshot, self.updates, pieces, transfer, staged)
+        return RowsBatch(self.snapshot, self.updates, self.logs, pieces, transfer, staged)
 
 
 def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool) -> OutgoingRows:
@@ -68,11 +70,12 @@ def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool
     The result is a snapshot if ``updates`` is None, or if the log does not reach back that far, as
     after a restore. Otherwise it consists of the redo logs of these updates.
     """
-    logs = [update.after for update in _latest(partition, updates or 0) if update.after is not None]
-    snapshot = len(logs) != updates
-    if snapshot:
+    logs = None if updates is None else partition.redo_logs(updates)
+    snapshot = logs is None
+    if logs is None or updates is None:
         partition.flush()
         logs = [u.before for u in _latest(partition, RETAINED_STEPS if has_steps else 0)]
+        updates = len(logs)
     pieces = [
         piece
         for update, blocks in enumerate(logs)
@@ -82,12 +85,13 @@ def export_rows(partition: RowPartition, updates: int | None, *, has_steps: bool
     size = sum([block.nbytes for _, block in pieces]) + (partition.nbytes if snapshot else 0)
     pinned = partition.pin(len(logs)) if snapshot else None
     if size > MAX_INLINE_BYTES or len(pieces) > MAX_INLINE_PIECES:
-        return OutgoingRows(snapshot, len(logs), (), pieces, pinned, max(size, MAX_INLINE_BYTES))
+        size = max(size, MAX_INLINE_BYTES)
+        return OutgoingRows(snapshot, updates, len(logs), (), pieces, pinned, size)
     if pinned is not None:
         for store in range(len(partition.stores)):
             pieces += _pieces(SNAPSHOT_ROWS, store, pinned.read(store, np.sort(pinned.keys(store))))
         pinned.release()
-    return OutgoingRows(snapshot, len(logs), pieces, (), None, size)
+    return OutgoingRows(snapshot, updates, len(logs), pieces, (), None, size)
 
 
 def _latest(partition: RowPartition, count: int) -> list[LoggedUpdate]:
@@ -151,17 +155,21 @@ class IncomingRows:
             OutOfMemory: The new rows could not be allocated.
             Rejected: The logs would leave a gap.
         """
-        if batch.updates > n or any(update >= batch.updates for update, _ in self._blocks):
+        if not batch.logs <= batch.updates <= n or any(
+            log >= batch.logs for log, _ in self._blocks
+        ):
             raise BadMessage(f"a batch of {batch.updates} updates has the rows of others")
-        first = 0 if batch.snapshot else own.n - (n - batch.updates)
-        if not 0 <= first <= batch.updates:
+        if not batch.snapshot and not n - batch.updates <= own.n <= n:
             raise Rejected(f"{own!r} cannot apply the {batch.updates} updates up to {n}")
+        # Each log is taken for one update. A merged log then seems newer than it is, so none that
+        # this replica lacks is left out. One that it has may be applied again; later logs correct that.
+        first = 0 if batch.snapshot else max(own.n - (n - batch.logs), 0)
         self._logs = [
             [
                 merge_blocks(self._blocks.get((update, store)) or [RowBlock.empty(width)])
                 for store, width in enumerate(own.widths)
             ]
-            for update in range(first, batch.updates)
+            for update in range(first, batch.logs)
         ]
         own.flush()
         self._is_large = not fits_one_turn(sum([b.nbytes for log in self._logs for b in log]))
@@ -178,6 +186,7 @@ class IncomingRows:
             own = self._snapshot or RowPartition(self._spec, self._memory)
             own.restore(n, self._logs)
         else:
+            own.skip_to(n - len(self._logs))
             for after in self._logs:
                 (own.defer if self._is_large else own.redo)(after)
         return own

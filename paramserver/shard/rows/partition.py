@@ -16,6 +16,7 @@ import math
 import weakref
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
@@ -37,10 +38,10 @@ STAMP_MASK, STAMP_EXPONENT = (1 << 28) - 1, 3 << 28
 The count is stored in the low 28 bits of the record's last column. The high bits are fixed, so that
 the column is always a normal float32 and never NaN.
 """
-MAX_BACKLOG_BYTES = 64 << 20
-"""The maximum bytes of logs that a slice keeps only because its successor may lack them.
+MAX_BACKLOG_BYTES, MAX_BACKLOG_UPDATES = 64 << 20, 256
+"""The most bytes of logs, and the most logs, that a slice keeps only because its successor lacks them.
 
-A successor that falls further behind is sent a snapshot.
+Older redo logs are merged, so that they have each changed row about once.
 """
 MAX_TURN_BYTES = 4 << 20
 """The most bytes of rows that an update handles in one turn of the event loop; about 50 ms if new."""
@@ -155,6 +156,17 @@ class LoggedUpdate(NamedTuple):
     nbytes: int
 
 
+class _MergedLog(NamedTuple):
+    """The newest records of the rows that consecutive ``updates`` changed; one block per store."""
+
+    updates: int
+    after: Sequence[RowBlock]
+
+    @property
+    def rows(self) -> int:
+        return sum([len(block.keys) for block in self.after])
+
+
 class _Chunk(NamedTuple):
     """The records ``after`` that update ``n`` has yet to write, and their part of its undo log."""
 
@@ -191,6 +203,8 @@ class RowPartition:
         self.tentative = False
         self.unwritten: deque[_Chunk] = deque()
         self._log_bytes = 0
+        self._merged: list[_MergedLog] = []  # of the updates just before `log`, oldest first
+        self._sent = 0  # how many of them `redo_logs` has returned
         memory.partitions.add(self)
 
     def __repr__(self) -> str:
@@ -302,6 +316,31 @@ class RowPartition:
         slots = [store.find(block.keys) for store, block in zip(self.stores, after, strict=True)]
         self.apply(after, [(s, store.take(s)) for store, s in zip(self.stores, slots, strict=True)])
 
+    def skip_to(self, n: int) -> None:
+        """Advance a backup's update count to ``n``, because the logs that follow are merged ones."""
+        if n > self.n:
+            self.n = n
+            self.trim(0, 0)
+
+    def redo_logs(self, updates: int) -> list[Sequence[RowBlock]] | None:
+        """Return the redo logs of the last ``updates`` updates, oldest first, or None if any is gone.
+
+        The oldest logs may be merged ones, so there may be fewer logs than updates. They are not
+        merged with later ones until the next call, or the successor would receive their rows again.
+        """
+        merged, self._merged, self._sent = self._merged, [], 0
+        for log in merged:
+            self._merge(log)
+        self._sent = len(self._merged)
+        latest = [(1, update.after) for update in islice(reversed(self.log), updates)]
+        logs: list[Sequence[RowBlock]] = []
+        for count, after in *latest, *reversed(self._merged):
+            if updates <= 0 or after is None:
+                break
+            logs.append(after)
+            updates -= count
+        return logs[::-1] if updates <= 0 else None
+
     def _append(self, before: Sequence[RowBlock], after: Sequence[RowBlock] | None) -> None:
         size = sum([block.nbytes for block in before]) * (1 if after is None else 2)
         self.log.append(LoggedUpdate(before, after, size))
@@ -316,14 +355,36 @@ class RowPartition:
     def trim(self, readable: int, unacknowledged: int) -> None:
         """Drop the oldest entries of `log` that neither readers nor the successor need.
 
+        If the successor needs too many, the oldest are merged instead. Dropping them would cost it
+        another snapshot, during which as many updates would arrive again.
+
         Args:
             readable: The number of latest updates that readers may have to undo.
             unacknowledged: The number of latest updates that the successor may lack.
         """
         while len(self.log) > readable and (
-            len(self.log) > unacknowledged or self._log_bytes > MAX_BACKLOG_BYTES
+            len(self.log) > min(unacknowledged, MAX_BACKLOG_UPDATES)
+            or self._log_bytes > MAX_BACKLOG_BYTES
         ):
-            self._log_bytes -= self.log.popleft().nbytes
+            _, after, size = self.log.popleft()
+            self._log_bytes -= size
+            if after is not None and len(self.log) < unacknowledged:
+                self._merge(_MergedLog(1, after))
+            else:
+                self._merged, self._sent = [], 0
+        merged = self._merged
+        while merged and len(self.log) + sum([log.updates for log in merged[1:]]) >= unacknowledged:
+            del merged[0]
+            self._sent = max(self._sent - 1, 0)
+
+    def _merge(self, log: _MergedLog) -> None:
+        """Append a redo log to the merged ones, and merge those of similar size, as in an LSM tree."""
+        logs = self._merged
+        logs.append(log)
+        while len(logs) > self._sent + 1 and 2 * logs[-1].rows >= logs[-2].rows:
+            old, new = logs[-2:]
+            blocks = [merge_blocks(pair) for pair in zip(new.after, old.after, strict=True)]
+            logs[-2:] = [_MergedLog(old.updates + new.updates, blocks)]
 
     def pin(self, undone: int = 0) -> RowSnapshot:
         """Keep the current version readable, without copying it, until the snapshot is released.

@@ -163,3 +163,20 @@ def test_read_lease_expires_without_acks() -> None:
     assert first.next_batch(9.0) is None, "no ack was requested"
     assert not backup().has_read_lease(0.0)
     assert primary(successor=None).has_read_lease(9.0), "a sole replica needs no lease"
+
+
+@pytest.mark.parametrize("lags", [[0], [1000, 100, 10, 1], [1000, 900], [20, 30]])
+def test_commits_wait_for_a_joining_replica_once_it_is_close_or_stops_gaining(
+    lags: list[int],
+) -> None:
+    tail = primary(successor_joining=True)
+    for lag in lags:
+        batch = sent(tail)
+        for _ in range(lag):
+            tail.append("x")
+        assert tail.commit_index == tail.last_index
+        assert not tail.successor_caught_up
+        tail.on_ack(batch)
+    assert tail.append("y") > tail.commit_index
+    tail.on_ack(sent(tail))
+    assert tail.successor_caught_up

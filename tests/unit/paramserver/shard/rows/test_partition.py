@@ -161,6 +161,39 @@ def test_a_snapshot_has_the_rows_that_expired_in_the_retained_steps() -> None:
         assert sorted(read(backup, range(6), n)) == [n - 3, n - 2, n - 1]
 
 
+@pytest.mark.parametrize("has", [0, 1, 17, 38, 40])
+@pytest.mark.parametrize(("admit_after", "expire_after"), [(1, None), (2, 6)])
+def test_merged_logs_bring_a_backup_up_to_date(
+    has: int,
+    admit_after: int,
+    expire_after: int | None,
+    rng: np.random.Generator,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The primary believes that the backup lacks all 40 updates, but it ``has`` some of them."""
+    monkeypatch.setattr("paramserver.shard.rows.partition.MAX_BACKLOG_UPDATES", 3)
+    primary, backup = (
+        partition_of(admit_after=admit_after, expire_after=expire_after) for _ in "ab"
+    )
+    for n in range(1, 41):
+        update(primary, np.unique(rng.integers(n, n + 30, 8)).tolist())
+        if n <= has:
+            backup.redo(primary.log[-1].after or ())
+        primary.trim(2, n)
+    sent = export_rows(primary, 40, has_steps=True)
+    assert (sent.snapshot, sent.logs < 10) == (False, True)
+    spec = TableSpec(size=0, rows={"a": primary.tables[0]}, row_slices=1)
+    incoming = IncomingRows(spec, RowMemory(), None)
+    for piece in sent.inline:
+        incoming.add(*piece)
+    incoming.prepare(sent.describe(), 40, backup)
+    backup = incoming.install(sent.describe(), 40, backup)
+    for n in 38, 39, 40:
+        assert read(backup, range(80), n) == read(primary, range(80), n)
+    primary.trim(0, 0)
+    assert primary.redo_logs(1) is None
+
+
 def test_candidates_are_bounded_and_frequent_ids_still_get_in() -> None:
     partition = partition_of(admit_after=5, max_candidates=200)
     for step in range(100):
