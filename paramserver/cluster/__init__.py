@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from paramserver.cluster.coordination.coordinator import Coordinator
     from paramserver.cluster.coordination.documents import Document
     from paramserver.cluster.coordination.layout import is_name
-    from paramserver.cluster.coordination.members import MemberInfo
+    from paramserver.cluster.coordination.members import MAX_UNREACHABLE, MemberInfo
     from paramserver.cluster.coordination.records import Records
     from paramserver.cluster.coordination.store.embedded import EmbeddedStore
     from paramserver.cluster.coordination.store.reconnect import use_private_jitter

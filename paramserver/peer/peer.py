@@ -61,6 +61,7 @@ from paramserver.monitor import (
     send_fingerprints,
 )
 from paramserver.monitor.doctor.messages import BytesRequest, GetFingerprints
+from paramserver.peer.broken_links import follow_schedulers_maps, report_broken_links
 from paramserver.peer.drain import Drain
 from paramserver.peer.identity_file import IdentityFile
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
@@ -158,7 +159,7 @@ class Peer:
         self._network = network or TcpNetwork(
             self._identity, secret, config.cluster.tls, idle_timeout=idle_timeout_for(timeout)
         )
-        dials = DialMonitor(self._network, clock, config.cluster.failure_timeout)
+        self._dials = dials = DialMonitor(self._network, clock, config.cluster.failure_timeout)
         self.pool = ConnectionPool(dials)
         self._probe_pool = ConnectionPool(dials)  # probes bypass all other traffic
         self.blob_pool = ConnectionPool(dials)  # no other traffic queues behind blobs
@@ -195,7 +196,7 @@ class Peer:
                 self._applier,
                 self.pool,
                 self.view,
-                self._leader_address,
+                self._leader_while_connected,
                 timeout=timeout,
                 run_catch_up=lambda: self.runs.catch_up_statuses(),
                 monitor=monitor,
@@ -224,6 +225,7 @@ class Peer:
             timeout=timeout,
             clock=clock,
             address_of=self._address_of,
+            unreachable_from=self._unreachable_from,
         )
         self.health: HealthMonitor = HealthMonitor(
             me,
@@ -380,6 +382,7 @@ class Peer:
         yield self.health.run(coordinator)
         if self._identity_file is not None:
             yield self._identity_file.run(self.view)
+        yield report_broken_links(coordinator, self._dials, self.config.cluster.failure_timeout)
         if self._candidate:
             yield from self._candidate_services(stored)
         maps = MapExchange(self.me, self.view, self.pool, coordinator, adopt, self._timeout)
@@ -405,6 +408,7 @@ class Peer:
             self.health.sources.append(self._checkpoints.problems)
             yield self._checkpoints.run()
         if self._role is not None:
+            yield follow_schedulers_maps(coordinator, self.view, self.pool, adopt)
             yield self._role.run(self)
 
     def _candidate_services(self, stored: StoredMap) -> Iterator[Coroutine[Any, Any, None]]:
@@ -495,6 +499,18 @@ class Peer:
             return None
         return "" if is_local(member.address) and not is_local(self.address) else member.address
 
+    def _unreachable_from(self, name: str) -> tuple[str, ...]:
+        member = self.coordinator.members.current.get(name)
+        return member.unreachable if member is not None else ()
+
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()
         return leader.address if leader is not None else None
+
+    def _leader_while_connected(self) -> str | None:
+        """Return the leader's address, or None while this peer cannot receive new cluster maps.
+
+        If such a peer had its successor removed, it would be the last replica of its chain, and would
+        never learn that it must copy its slices to another.
+        """
+        return self._leader_address() if self.coordinator.state == "connected" else None

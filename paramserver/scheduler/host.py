@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
@@ -74,6 +74,7 @@ class SchedulerHost:
         clock: Returns monotonic seconds.
         address_of: Returns the address at which a worker can be probed, by name. That is empty if
             there is none, and None if the worker is no longer a member of the cluster.
+        unreachable_from: Returns the names of the shards that a worker cannot connect to, by its name.
     """
 
     me: PeerId
@@ -86,6 +87,7 @@ class SchedulerHost:
     timeout: float
     clock: Clock = time.monotonic
     address_of: Callable[[str], str | None] = lambda _: ""
+    unreachable_from: Callable[[str], Sequence[str]] = lambda _: ()
 
     def __post_init__(self) -> None:
         self._hosted: dict[str, _HostedRun] = {}
@@ -166,6 +168,7 @@ class SchedulerHost:
             self.view,
             clock=self.clock,
             address_of=self.address_of,
+            unreachable_from=self.unreachable_from,
         )
         hosted.service = service
         unsubscribe = replica.changes.subscribe(service.apply_committed)

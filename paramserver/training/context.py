@@ -6,14 +6,20 @@ as a `PeerContext`, and the peer in turn knows a worker only as a `Role`.
 
 from __future__ import annotations
 
+import asyncio
+import logging
+from collections.abc import Callable
 from typing import Protocol
 
-from paramserver.base import PeerId
+from paramserver.base import POLL_INTERVAL, PeerId
 from paramserver.client import Router
 from paramserver.cluster import Coordinator, LocalMap, MapView
 from paramserver.config import PeerConfig, RunSpec, WorkerScope
+from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool, Handler
 from paramserver.scheduler import SchedulerHost
+
+log = logging.getLogger(__name__)
 
 
 class PeerContext(Protocol):
@@ -71,6 +77,37 @@ def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -
     """
     timeout = timeout or spec.timeout
     return Router(peer.pool, peer.maps, spec.table_name, spec.attempt, timeout=timeout)
+
+
+async def wait_for_primaries(
+    peer: PeerContext, spec: RunSpec, gives_up: Callable[[], bool]
+) -> None:
+    """Wait until ``peer`` can connect to every primary of a run, the run ends, or it ``gives_up``.
+
+    A worker behind a broken link must not join a run. The other workers would wait for it until it is
+    evicted, and again each time that it came back.
+    """
+
+    async def failure(address: str) -> str | None:
+        try:
+            await peer.pool.connection(address, peer.config.cluster.failure_timeout, bulk=True)
+        except ParamserverError as error:
+            return str(error)
+        return None
+
+    warned = False
+    while peer.view.map.has_run(spec.name, spec.attempt) and not gives_up():
+        cluster_map = peer.view.map
+        primaries = sorted({c.members[0].address for c in cluster_map.chains_of(spec.table_name)})
+        errors = [error for error in await asyncio.gather(*map(failure, primaries)) if error]
+        if not errors:
+            return
+        if not warned:
+            warned = True
+            log.warning(
+                "not joining run %s until its shards are reachable: %s", spec.name, errors[0]
+            )
+        await peer.maps.wait_for_newer(cluster_map.revision, POLL_INTERVAL)
 
 
 class Role(Protocol):

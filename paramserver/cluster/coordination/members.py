@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 
 MAX_MEMBER_BYTES = 16 * 1024
 """Maximum size of a member znode, whose content appears on the status page."""
+MAX_UNREACHABLE = 32
+"""The most shards that a member reports as unreachable."""
 
 
 def _address(text: str) -> str:
@@ -61,6 +63,7 @@ class MemberInfo:
         task: The kind of task that a worker computes; see `WorkerScope`.
         run: The only run that a worker computes for, if it is pinned to one.
         declined: The name and attempt of each active run in which this worker failed or was banned.
+        unreachable: The names of the shards that this peer keeps failing to connect to.
         memory: The bytes that a shard offers for slices; None for no limit.
         storage: The ID of a shard's ``cluster.storage``, if it has one.
         placement_group: A shard's ``cluster.placement_group``.
@@ -78,6 +81,7 @@ class MemberInfo:
     task: str = RECIPE_TASK
     run: str | None = None
     declined: tuple[tuple[str, int], ...] = ()
+    unreachable: Annotated[tuple[str, ...], Field(max_length=MAX_UNREACHABLE)] = ()
     memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
     storage: Annotated[str, Field(max_length=64)] | None = None
     placement_group: Annotated[str, Field(max_length=64)] | None = None
@@ -91,6 +95,11 @@ class MemberInfo:
         """The peer's name and incarnation."""
         return PeerId(self.name, self.incarnation)
 
+    @property
+    def host(self) -> str:
+        """The host part of the peer's address."""
+        return self.address.rpartition(":")[0]
+
     def serves(self, run: str, task: str) -> bool:
         """Return True if the peer is a worker that is not draining and can compute for this run."""
         scope = WorkerScope(self.task, self.run)
@@ -98,7 +107,8 @@ class MemberInfo:
 
     def dump(self) -> dict[str, object]:
         """Return the fields as a JSON-serializable dict."""
-        return {**asdict(self), "roles": list(self.roles), "declined": [*map(list, self.declined)]}
+        lists = {"roles": [*self.roles], "unreachable": [*self.unreachable]}
+        return {**asdict(self), **lists, "declined": [*map(list, self.declined)]}
 
     @classmethod
     def read(cls, reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:

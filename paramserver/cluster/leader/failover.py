@@ -23,6 +23,8 @@ def repair_chains(view: LeaderView) -> ClusterMap:
       last probe. Otherwise the other replicas may be dead, and the unresponsive replica may come back
       with the only remaining data.
     - A draining replica stays until the chain has as many other replicas as the cluster allows.
+    - A replica that is cut off is removed like an unresponsive one. If it is the last, a shard that it
+      can reach joins the chain first.
     - A chain that could span more hosts gains a joining replica, and later loses a colocated one.
     - A replica on one of its table's `avoided_shards` is replaced in the same way, one at a time.
     - A move is canceled if one of its replicas fails or drains.
@@ -31,6 +33,7 @@ def repair_chains(view: LeaderView) -> ClusterMap:
     """
     shards, load = available_shards(view), _slice_counts(view.map)
     leaving = {peer.member for peer in view.present.values() if peer.leaving}
+    leaving |= {view.present[shard.name].member for shard in view.cut_off}
     hosts = {peer.host for peer in shards}
     avoided_by = _avoided_by_owner(view)
 
@@ -38,8 +41,13 @@ def repair_chains(view: LeaderView) -> ClusterMap:
         members = tuple(peer for peer in chain.members if not _is_unavailable(view, peer))
         if all(peer.id in view.unconfirmed for peer in members):
             return chain
-        joining = chain.joining
+        connected = tuple(peer for peer in members if peer.id not in view.cut_off)
+        if not all(peer.id in view.unconfirmed for peer in connected):
+            members = connected
+        joining, behind = chain.joining, _behind_broken_link(view, members[-1], shards)
         if joining is not None and (joining in leaving or _is_unavailable(view, joining)):
+            joining = None
+        if joining in behind:
             joining = None
         staying = tuple(peer for peer in members if peer not in leaving)
         if chain.target and (staying, joining) == (chain.members, chain.joining):
@@ -53,7 +61,8 @@ def repair_chains(view: LeaderView) -> ClusterMap:
         spread = len({peer.host for peer in staying}) >= min(target, len(hosts))
         if joining is None:
             if not (enough and spread):
-                joining = _pick_joining(staying, shards, load, _last_resorts(view, kept, avoided))
+                free = [peer for peer in shards if peer not in behind]
+                joining = _pick_joining(staying, free, load, _last_resorts(view, kept, avoided))
             elif members == kept and any(peer in avoided for peer in kept):
                 joining = _pick_joining(kept, _replacements(view, kept, avoided), load)
             load.update({joining: chain.slices} if joining is not None else {})
@@ -210,6 +219,14 @@ def _avoided_by_owner(view: LeaderView) -> dict[ChainOwner, frozenset[Member]]:
     }
 
 
+def _behind_broken_link(view: LeaderView, tail: Member, shards: Sequence[Member]) -> list[Member]:
+    """Return those ``shards`` to which a chain's ``tail`` cannot send a snapshot, as it is cut off."""
+    if tail.id not in view.cut_off:
+        return []
+    links = view.broken_links
+    return [s for s in shards if (tail.id, s.id) in links or (s.id, tail.id) in links]
+
+
 def _last_resorts(
     view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
 ) -> set[Member]:
@@ -222,8 +239,8 @@ def _last_resorts(
     if not avoided:
         return set()
     ids = {peer.id for peer in members}
-    cut_off = {end for link in view.broken_links if not ids.isdisjoint(link) for end in link}
-    return {*avoided, *(p.member for p in view.present.values() if p.member.id in cut_off)}
+    ends = {end for link in view.broken_links if not ids.isdisjoint(link) for end in link}
+    return {*avoided, *(p.member for p in view.present.values() if p.member.id in ends)}
 
 
 def _replacements(

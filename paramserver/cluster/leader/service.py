@@ -43,6 +43,7 @@ from paramserver.cluster.leader.failover import (
     unreachable_replicas,
 )
 from paramserver.cluster.leader.moves import BrokenLinks
+from paramserver.cluster.leader.partitions import hidden_from, with_cut_off_shards
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.roll_call import RollCall
 from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
@@ -136,6 +137,11 @@ class Leader:
         """True while the peers of this coordinator's predecessor may not have reconnected yet."""
         return self.clock() < self._rejoin_deadline
 
+    @property
+    def _host(self) -> str:
+        own = self.coordinator.members.own_info
+        return own.host if own is not None else ""
+
     def wake(self) -> None:
         """Make the leader examine the cluster again, as the members, runs or map may have changed."""
         self._dirty = True
@@ -188,9 +194,10 @@ class Leader:
 
         The workers and the next leader may be able to reach that replica, in which case the run is
         healthy. This leader steps down only once for each such peer, so that leadership does not rotate
-        forever.
+        forever. It steps down in the same way for the peers that are `hidden_from` it.
         """
-        lost = (unreachable_replicas(view) & self.detector.silent) - self._stepped_down_for
+        lost = unreachable_replicas(view) & self.detector.silent
+        lost = (lost | hidden_from(view, self._host)) - self._stepped_down_for
         if not lost or not await self.coordinator.election.step_down():
             return False
         self._stepped_down_for |= lost
@@ -397,6 +404,8 @@ class Leader:
                 info.memory,
                 storage=info.storage,
                 placement_group=info.placement_group,
+                driver=info.driver,
+                unreachable=info.unreachable,
             )
             for info in self.coordinator.members.current.values()
         }
@@ -420,7 +429,7 @@ class Leader:
             max_map_bytes=MAX_TABLES_BYTES,
             broken_links=self._broken_links.current(self._members_by_id(), self.clock()),
         )
-        now = self.clock()
+        view, now = with_cut_off_shards(view, self._host), self.clock()
         awaited = self._timer.awaited_peers(view, now)
         pausing = {spec.driver: spec for spec in runs.values() if spec.pause_timeout is not None}
         for peer in sorted(awaited - self._awaited):

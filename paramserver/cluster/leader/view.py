@@ -23,6 +23,8 @@ class Registration:
     memory: int | None = None
     storage: str | None = None
     placement_group: str | None = None
+    driver: bool = False
+    unreachable: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +52,10 @@ class LeaderView:
         unreachable: Peers that the leader's failure detector cannot reach.
         unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
             yet.
-        broken_links: Pairs of live peers between which replication has failed recently.
+        broken_links: Pairs of live peers between which replication has failed recently, or of which
+            the first cannot connect to the second.
+        cut_off: The shards that must give up their replicas because of a broken link; see
+            `paramserver.cluster.leader.partitions`.
         max_map_bytes: The size of the map, serialized as JSON, beyond which no move starts.
     """
 
@@ -72,6 +77,7 @@ class LeaderView:
     unreachable: frozenset[PeerId] = frozenset()
     unconfirmed: frozenset[PeerId] = frozenset()
     broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
+    cut_off: frozenset[PeerId] = frozenset()
     max_map_bytes: float = math.inf
 
     @property
@@ -109,11 +115,10 @@ class LeaderView:
 
 
 def available_shards(view: LeaderView) -> list[Member]:
-    """Return the reachable, non-draining shards, sorted by name."""
+    """Return the reachable shards that are neither draining nor cut off, sorted by name."""
     members = [p.member for p in view.present.values() if "shard" in p.roles and not p.leaving]
-    return sorted(
-        (m for m in members if m.id not in view.unreachable), key=lambda member: member.name
-    )
+    unusable = view.unreachable | view.cut_off
+    return sorted((m for m in members if m.id not in unusable), key=lambda member: member.name)
 
 
 def workers_for(view: LeaderView, run: RunSpec | RunEntry) -> list[str]:

@@ -59,6 +59,15 @@ class Suspected:
     incarnation: int
 
 
+@message(184)
+class CutOff:
+    """A worker cannot connect to the primary ``shard``, which other workers can."""
+
+    worker: str
+    incarnation: int
+    shard: str
+
+
 @message(179)
 class RequestExpired:
     """A worker's long poll has timed out.
@@ -114,6 +123,7 @@ Observation = (
     | Stalled
     | Disconnected
     | Suspected
+    | CutOff
     | RequestExpired
     | EvictionConfirmed
     | EvalStatsReceived

@@ -10,6 +10,7 @@ from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, Rejected, ShardFull, TryAgain, UserError
 from paramserver.scheduler.machine import assignment, controls, review, scripts
 from paramserver.scheduler.machine.events import (
+    CutOff,
     Disconnected,
     EvalStatsReceived,
     Event,
@@ -120,6 +121,9 @@ def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
             run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
         case Suspected():
             run.workers.suspect(PeerId(event.worker, event.incarnation))
+        case CutOff():
+            reason = f"it cannot connect to shard {event.shard}"
+            run.evict(PeerId(event.worker, event.incarnation), reason, now)
         case Leave():
             run.evict(PeerId(event.worker, event.incarnation), GRACEFUL_EXIT, now)
         case EvictionConfirmed():

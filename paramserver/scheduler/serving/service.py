@@ -7,13 +7,14 @@ import logging
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar, get_args
 
 from paramserver.base import (
     LIVENESS_CHECKS_PER_TIMEOUT,
     LONG_POLL_FRACTION,
     MAX_MISSED_CHECKS,
+    POLL_INTERVAL,
     PROBE_INTERVAL,
     Clock,
     Notifier,
@@ -36,6 +37,7 @@ from paramserver.rpc import (
 )
 from paramserver.scheduler.machine.events import (
     ControlRequest,
+    CutOff,
     Disconnected,
     EvalStatsReceived,
     Event,
@@ -104,6 +106,7 @@ class SchedulerService:
         clock: Returns monotonic seconds.
         address_of: Returns the address at which a worker can be probed, by name. That is empty if
             there is none, and None if the worker is no longer a member of the cluster.
+        unreachable_from: Returns the names of the shards that a worker cannot connect to, by its name.
     """
 
     def __init__(
@@ -114,6 +117,7 @@ class SchedulerService:
         *,
         clock: Clock = time.monotonic,
         address_of: Callable[[str], str | None] = lambda _: "",
+        unreachable_from: Callable[[str], Sequence[str]] = lambda _: (),
     ) -> None:
         self.spec = spec = replicated.spec
         self._replicated = replicated
@@ -127,7 +131,7 @@ class SchedulerService:
         self._status_changes = Notifier()
         self._snapshots = Notifier()
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
-        self._pool, self._address_of = pool, address_of
+        self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
         self._view = view
         self._max_wait = LONG_POLL_FRACTION * spec.timeout
@@ -306,6 +310,7 @@ class SchedulerService:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._evictions.run())
                 group.create_task(self._probe_disconnected(group))
+                group.create_task(self._evict_cut_off())
                 while True:
                     self.handle(Tick(self._withheld is not None))
                     await asyncio.sleep(self._tick_interval)
@@ -313,6 +318,26 @@ class SchedulerService:
             for unwatch in self._watched.values():  # a connection outlives the runs it serves
                 unwatch()
             self._watched.clear()
+
+    async def _evict_cut_off(self) -> None:
+        """Evict the workers that cannot connect to a primary, so that no other waits for them.
+
+        Both ends of a broken link report it, and the leader then moves the slices off one of them; see
+        `paramserver.cluster.leader.partitions`. That helps the workers at the other end, so a worker is
+        evicted only if a second check finds the same. If all workers are cut off, none is evicted.
+        """
+        found: list[CutOff] = []
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            workers, earlier = self.run.workers.enabled, found
+            links = [(w.id, shard) for w in workers for shard in self._unreachable_from(w.id.name)]
+            chains = self._view.map.chains_of_run(self.spec.name) if links else []
+            primaries = {chain.members[0].name for chain in chains}
+            shards = {peer: shard for peer, shard in links if shard in primaries}
+            found = [CutOff(*peer, shard) for peer, shard in shards.items()]
+            for event in found if len(found) < len(workers) and not self.run.finished else ():
+                if event in earlier:
+                    self.handle(event)
 
     async def _probe_disconnected(self, group: asyncio.TaskGroup) -> None:
         """Evict each disconnected worker without a grace period if its process has exited.

@@ -14,7 +14,7 @@ from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_an
 from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, wait_for_primaries
 from paramserver.training.replica.interface import StateStore
 from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.replica.session import Session
@@ -106,11 +106,14 @@ class ScriptRole:
             me = PeerId(me.name, max(time.time_ns(), me.incarnation + 1))
 
     async def _next_attempt(self, peer: PeerContext) -> RunSpec:
-        """Wait until the cluster allots this worker to an attempt of its run."""
+        """Wait until the cluster allots this worker to an attempt of its run that it can reach."""
         name, limit, absent = str(self.scope.run), peer.config.cluster.recovery_timeout, 0.0
         while not self._leaving:
             if (entry := self._entry(peer)) and (spec := await peer.runs.spec(entry)):
-                return spec
+                await wait_for_primaries(peer, spec, lambda: self._leaving)
+                if peer.view.map.has_run(spec.name, spec.attempt) and not self._leaving:
+                    return spec
+                continue
             is_known = name in peer.view.map.runs or peer.view.map.queued(name) is not None
             if not await peer.maps.wait_for_newer(peer.view.map.revision, POLL_INTERVAL):
                 absent = 0.0 if is_known else absent + POLL_INTERVAL

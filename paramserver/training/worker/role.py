@@ -16,7 +16,7 @@ from paramserver.cluster import RunEntry
 from paramserver.config import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
 from paramserver.training.blobs.client import BlobClient
-from paramserver.training.context import PeerContext, run_router
+from paramserver.training.context import PeerContext, run_router, wait_for_primaries
 from paramserver.training.task import Backend, Compute
 from paramserver.training.worker.loop import RunWorker
 from paramserver.training.worker.reporter import Reporter
@@ -258,8 +258,8 @@ class WorkerRole:
         """Work on one run until it finishes or this worker has left it.
 
         A live worker that was evicted, or that lost contact with the scheduler, rejoins as a new
-        incarnation. It backs off exponentially while its incarnations complete no work, as when it
-        cannot reach a shard.
+        incarnation, once it can connect to the run's primaries. It backs off exponentially while its
+        incarnations complete no work.
 
         Raises:
             Banned: It was evicted for a fault of its own.
@@ -299,6 +299,7 @@ class WorkerRole:
                     await _decline(spec, reporter, error)
                     return
                 await asyncio.sleep(delay)
+                await wait_for_primaries(peer, spec, lambda: self._leaving or is_moved())
 
     async def _build(
         self, peer: PeerContext, spec: RunSpec, blobs: BlobClient

@@ -58,6 +58,7 @@ class Fabric:
         bandwidth: Bytes per second that a process can send, or None for no limit.
         uplinks: The slow links between groups of processes.
         silent: Partitioned (sender, receiver) pairs; their messages are held until `heal`.
+        refused: The (client, server) pairs whose attempts to connect a firewall rejects.
         traffic: The frames sent, by the name of their request: a reply counts with its request.
         request_hooks: Called with every request before it is handled.
         on_reply: Called with (client, server, request, reply) when a reply is sent.
@@ -71,6 +72,7 @@ class Fabric:
         self.uplinks: list[Uplink] = []
         self.dead: set[Process] = set()
         self.silent: set[tuple[str, str]] = set()
+        self.refused: set[tuple[str, str]] = set()
         self.request_hooks: list[Callable[[object], None]] = []
         self.on_reply: Callable[[Process, Process, object, object], None] = lambda *_: None
         self.listeners: dict[str, SimulatedListener] = {}
@@ -200,7 +202,7 @@ class SimulatedNetwork:
         until = loop.time() + timeout
         while loop.time() < until and self._process not in fabric.dead:
             listener = fabric.listeners.get(address)
-            if listener is None:
+            if listener is None or (here, listener.process.name) in fabric.refused:
                 await asyncio.sleep(REFUSAL_DELAY)
                 refused = ConnectionRefusedError()
                 raise Unreachable(f"cannot reach {address}: connection refused") from refused
