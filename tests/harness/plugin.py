@@ -44,7 +44,7 @@ TIERS = {
     "tests/integration": "integration",
 }
 # The tests that take longest start first, so that the workers finish together.
-SLOW_DIRECTORIES = ("end_to_end", "process", "web")
+SLOW_DIRECTORIES = ("end_to_end", "managers", "process", "web")
 
 SEED = pytest.StashKey[int]()
 STDERR = pytest.StashKey[int]()
@@ -96,6 +96,7 @@ def pytest_configure_node(node: Any) -> None:
     node.workerinput["seed"] = node.config.stash[SEED]
 
 
+@pytest.hookimpl(tryfirst=True)  # or xdist's own answer would win
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Return one worker per core for ``-n logical``, and one more for ``-n auto``.
 

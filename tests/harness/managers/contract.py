@@ -19,6 +19,7 @@ import pytest
 from paramserver.peer.launch.local_runs import PUBLISHED_NAME
 from tests.harness.managers.sandbox import Sandbox, wait_for
 from tests.harness.process import ROOT, Running, run
+from tests.harness.searches import read_lines
 
 COMMON = ("--json", "--device", "numpy", "--set", "train.microbatches=2")
 DIGITS = ("digits", "--epochs", "40")
@@ -27,9 +28,9 @@ CSV = (
     "--label",
     "state",
     "--epochs",
-    "60",
+    "25",
     "--set",
-    "early_stopping.patience=60",
+    "early_stopping.patience=25",
 )
 ENDLESS = ("digits", "--epochs", "100000")
 START_TIMEOUT = 240.0
@@ -115,8 +116,12 @@ def wait_for_training(running: Running) -> None:
     running.wait_until(lambda: has_trained(running.stderr), START_TIMEOUT)
 
 
+def has_recorded_an_epoch(output: Path) -> bool:
+    """Return True if a run's events have an epoch, which they may have before its terminal does."""
+    return any(event["kind"] == "epoch" for event in read_lines(output / "events.jsonl"))
+
+
 @pytest.mark.integration
-@pytest.mark.serial
 @pytest.mark.timeout(600)
 class LauncherContract:
     """Subclasses provide the fixture ``manager``."""
@@ -135,7 +140,7 @@ class LauncherContract:
     ) -> None:
         with submit(manager, tmp_path, *recipe) as running:
             if kill:
-                wait_for_training(running)
+                running.wait_until(lambda: has_recorded_an_epoch(tmp_path / "out"), START_TIMEOUT)
                 manager.kill_node(manager.sandbox.peers()["peer-1"])
             code, result = running.finish(START_TIMEOUT)
             assert (code, result["status"]) == (0, "done"), running.stderr

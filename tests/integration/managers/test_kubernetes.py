@@ -38,7 +38,7 @@ from tests.harness.process import ROOT, Running
 from tests.harness.zookeeper.jars import ZooKeeperNotInstalled, class_path
 from tests.harness.zookeeper.server import HEAP, MAIN
 
-pytestmark = [pytest.mark.integration, pytest.mark.serial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ from tests.harness.managers.sandbox import wait_for
 from tests.harness.managers.slurm import Slurm, run_slurm
 from tests.harness.process import SLOW_WORKERS, Hold, Running
 
-pytestmark = [pytest.mark.integration, pytest.mark.serial, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 WHOLE_CLUSTER = ("--nodes=2", "--ntasks=4", "--mem=2000M", "--gres=gpu:1", "--no-kill")
 """A task count that differs from the number of peers, and memory that the first step would take."""

@@ -17,7 +17,7 @@ from tests.harness.managers.sandbox import wait_for
 from tests.harness.managers.spark import Spark, open_spark
 from tests.harness.process import ROOT, environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.serial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
