@@ -64,6 +64,7 @@ def blocks_in(cache: Path) -> set[str]:
     return {path.name for path in cache.glob("datasets/*/*.safetensors")}
 
 
+@pytest.mark.long  # system/cluster/test_data_delivery.py and test_two_machines.py cover this
 def test_worker_on_another_machine_trains_its_share(reference: Reference, tmp_path: Path) -> None:
     """Neither the driver nor that worker accepts connections, so the shard relays the blocks."""
     private, secret = tmp_path / "private", tmp_path / "secret"

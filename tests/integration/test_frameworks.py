@@ -1,4 +1,4 @@
-"""PyTorch, JAX and transformers train through the client library, also across a shard failover."""
+"""PyTorch, JAX and transformers train through the client library, across a shard failover."""
 
 import asyncio
 import re
@@ -14,8 +14,7 @@ import paramserver
 from paramserver.client.results import PulledTable
 from paramserver.client.table import TableClient
 from paramserver.config.spec.table import TableSpec
-from tests.harness.process import Running, run
-from tests.harness.shard_thread import shard_thread
+from tests.harness.process import Running
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(300)]
 
@@ -28,7 +27,8 @@ TRAINERS = {
 STEPS = 300
 
 
-@pytest.fixture(params=TRAINERS)
+# To the client library, a model of transformers is one of PyTorch.
+@pytest.fixture(params=["torch", "jax", pytest.param("transformers", marks=pytest.mark.long)])
 def trainer(request: pytest.FixtureRequest) -> str:
     if find_spec(request.param) is None:
         pytest.skip(f"{request.param} is not installed")
@@ -63,13 +63,6 @@ async def count_updates(table: TableClient) -> set[int]:
 
 def parse_accuracy(stdout: str) -> float:
     return float(stdout.removeprefix("accuracy "))
-
-
-def test_smoke(trainer: str, tmp_path: Path) -> None:
-    with shard_thread() as shard:
-        result = run(trainer, shard.address, cwd=tmp_path, seconds=240)
-    assert result.returncode == 0, result.stderr
-    assert parse_accuracy(result.stdout) > 0.85
 
 
 async def test_every_update_is_applied_once_when_the_primary_is_killed(

@@ -18,6 +18,7 @@ pytestmark = [
 IMPORTS = "from kernels import get_kernel; from transformers import LlamaModel"
 
 
+@pytest.mark.long  # system/process/test_wheel.py shows that our wheel has no such package
 @pytest.mark.parametrize("first", ["paramserver", "transformers"])
 def test_both_work_after_installing_in_either_order(first: str, tmp_path: Path) -> None:
     # PyTorch and the other dependencies are shared with the test environment, to save time.

@@ -99,6 +99,7 @@ def test_missing_and_broken_frameworks_are_named(
 
 
 @pytest.mark.integration
+@pytest.mark.long
 def test_framework_baselines_compute_the_same_convolutions() -> None:
     pytest.importorskip("jaxlib")
     *rows, _ = parse_rows(bench("conv", "--quick", "--json"))
@@ -129,6 +130,7 @@ def test_emulated_workers_train_in_real_processes() -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.long
 def test_train_rows_share_one_baseline() -> None:
     pytest.importorskip("torch")
     two, one, _ = parse_rows(bench("train", "--quick", "--json"))

@@ -136,6 +136,7 @@ def test_three_workers_have_the_bits_of_one_also_after_kills_in_a_step_and_in_sa
         )
 
 
+@pytest.mark.long  # the previous test kills workers, and test_torch_runs.py joins and resumes
 @pytest.mark.usefixtures("no_orphans")
 def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(
     tmp_path: Path, references: Any

@@ -102,6 +102,7 @@ def assert_has_final_weights(model: Any, directory: Path, names: set[str]) -> No
     assert all(torch.equal(loaded[name], weights) for name, weights in final.items())
 
 
+@pytest.mark.long  # the next test runs the same example with LoRA
 def test_full(pretrained: str, text: Path, tmp_path: Path) -> None:
     with finetune(tmp_path, 3, text, "--model", pretrained) as training:
         training.advance(1)

@@ -133,6 +133,7 @@ def assert_trained(directory: Path, workers: int) -> None:
         assert scale == 2**15  # the overflow has arrived
 
 
+@pytest.mark.long  # the next test also compresses, through the same overflow
 @pytest.mark.usefixtures("no_orphans")
 @pytest.mark.timeout(900)
 def test_compression_trains_through_an_overflow(tmp_path: Path) -> None:

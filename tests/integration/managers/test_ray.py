@@ -94,6 +94,7 @@ def test_peers_are_spread_get_their_gpus_and_follow_a_draining_node(
     assert "SIGTERM received" not in running.stderr
 
 
+@pytest.mark.long  # test_slurm.py queues too, and the unit tests of the supervisor have ranges
 def test_queue_is_shown_and_a_range_grows(manager: RayManager, tmp_path: Path) -> None:
     options = ("--peers", "1:2", "--cpus", "3", "--set", "launch.ray.wait_for_nodes=true")
     with submit(manager, tmp_path, *ENDLESS, *options) as running:
@@ -177,6 +178,18 @@ def test_other_version_on_the_workers_is_one_line(
     assert done.returncode == 3, done.stderr
     assert message in done.stderr.splitlines()[-1]
     assert "Traceback" not in done.stderr
+    wait_for(lambda: not manager.leftovers(), manager.leftovers, CLEANUP_TIMEOUT)
+
+
+def test_a_search_finishes_its_trials_and_leaves_no_actor(
+    manager: RayManager, tmp_path: Path
+) -> None:
+    search = ("paramserver", "search", "--json", "--on", "ray", "--peers", "1", "--parallel", "2")
+    grid = ("iris", "--epochs", "2", "--device", "numpy", "--over", "train.learning_rate=0.1,0.01")
+    command = [sys.executable, "-m", *search, *grid]
+    done = manager.sandbox.run(command, manager.environment, cwd=tmp_path, seconds=500)
+    assert done.returncode == 0, done.stderr
+    assert [row["status"] for row in json.loads(done.stdout)["trials"]] == ["done"] * 2
     wait_for(lambda: not manager.leftovers(), manager.leftovers, CLEANUP_TIMEOUT)
 
 

@@ -25,6 +25,7 @@ GRID = (
 SEARCH = ("paramserver", "search", "--json", "--on", "ray", "--peers", "1", "--parallel", "2")
 
 
+@pytest.mark.long  # test_ray.py has a small search, and system/process/test_search.py a resume
 def test_grid_with_a_killed_node_and_a_killed_search_has_each_point_once(tmp_path: Path) -> None:
     out = tmp_path / "out"
     with open_ray() as ray:

@@ -135,8 +135,15 @@ async def test_a_table_is_restored_or_refused(
     await check_table(str(tmp_path), how, caplog)
 
 
-@pytest.mark.parametrize("how", DAMAGES)
-@pytest.mark.parametrize("run", ["storage/run", "run"], ids=["direct", "relayed"])
+@pytest.mark.parametrize(
+    ("run", "how"),
+    [
+        # CI tries each damage once, and takes turns between the two paths of a checkpoint.
+        pytest.param(run, how, id=f"{path}-{how}", marks=[pytest.mark.long] * ((i + j) % 2))
+        for i, (path, run) in enumerate([("direct", "storage/run"), ("relayed", "run")])
+        for j, how in enumerate(DAMAGES)
+    ],
+)
 async def test_a_run_resumes_or_says_that_it_falls_back(
     tmp_path: Path, run: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -182,6 +182,7 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
         assert sha256(tmp_path / "user" / result["model_file"]) == cluster.undisturbed(adam)
 
 
+@pytest.mark.long  # simulation/test_faulty_disk.py damages the files of detached runs
 def test_a_detached_run_falls_back_from_a_flipped_bit(tmp_path: Path, zookeeper: str) -> None:
     hold = Hold(tmp_path, gradients=30)
     with standing(tmp_path, zookeeper, hold, shards=1) as cluster:

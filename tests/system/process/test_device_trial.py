@@ -63,7 +63,11 @@ def inject(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cache: Path) -> Inje
 
 @pytest.mark.parametrize(
     ("fault", "reason"),
-    [("wrong", "wrong result"), ("build", "not supported"), ("hang", "timed out after 4 s")],
+    [
+        ("wrong", "wrong result"),
+        pytest.param("build", "not supported", marks=pytest.mark.long),  # the next test has it
+        ("hang", "timed out after 4 s"),
+    ],
 )
 def test_auto_skips_a_faulty_gpu_and_trains_the_right_model(
     expected: Floats, inject: Inject, monkeypatch: pytest.MonkeyPatch, fault: str, reason: str

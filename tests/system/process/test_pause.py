@@ -54,10 +54,8 @@ def freeze_and_thaw(
         assert weights.tobytes() == alone.tobytes()
 
 
-@pytest.mark.parametrize(
-    ("target", "consistency"),
-    [("everything", "bsp"), pytest.param("worker", "asp", marks=pytest.mark.long)],
-)
+@pytest.mark.long  # simulation/test_slow_runs.py freezes all peers, and test_progress.py a real one
+@pytest.mark.parametrize(("target", "consistency"), [("everything", "bsp"), ("worker", "asp")])
 def test_workers_recover_promptly_after_a_freeze(
     tmp_path: Path, target: FreezeTarget, consistency: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,7 +103,8 @@ def test_run_without_workers_is_checkpointed_on_sigterm(tmp_path: Path) -> None:
     assert saved.run["steps"] >= result["steps"] > 0
 
 
-@pytest.mark.parametrize("victim", ["peer-0", pytest.param("peer-1", marks=pytest.mark.long)])
+@pytest.mark.long  # end_to_end/test_replacement.py kills a peer too
+@pytest.mark.parametrize("victim", ["peer-0", "peer-1"])
 def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     unhurried = ("--set", "cluster.timeout=160")  # a request may wait for a quarter of that
