@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import secrets
 import socket
-import time
 from typing import Literal, NamedTuple
 
 Consistency = Literal["bsp", "ssp", "asp"]
@@ -19,7 +18,8 @@ class PeerId(NamedTuple):
 
     Attributes:
         name: The peer's name, unique in its cluster.
-        incarnation: Increases each time a process restarts under that name.
+        incarnation: A random number that differs each time a process restarts under that name. It
+            says nothing about which of two incarnations is the later one.
     """
 
     name: str
@@ -30,7 +30,7 @@ class PeerId(NamedTuple):
 
 
 def new_identity(name: str | None, role: str = "client") -> PeerId:
-    """Return a `PeerId` whose incarnation is greater than all earlier ones of that name.
+    """Return a `PeerId` with a new incarnation.
 
     Args:
         name: The peer's name. If None, a name such as ``gpubox-worker-1a2b3c`` is generated from
@@ -39,7 +39,7 @@ def new_identity(name: str | None, role: str = "client") -> PeerId:
     """
     if name is None:
         name = f"{name_on_host(role)}-{secrets.token_hex(3)}"
-    return PeerId(name, time.time_ns())
+    return PeerId(name, secrets.randbits(63))
 
 
 def name_on_host(role: str) -> str:

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from paramserver.base import Floats, PeerId, Span, new_identity
+from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.retry import Deadline
@@ -71,7 +71,7 @@ class TableClient:
 
     def __init__(self, router: Router, me: PeerId) -> None:
         self.name, self.router, self.me = router.table, router, me
-        self._window = PushWindow()
+        self._window, self._ticket = PushWindow(), 0
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
@@ -112,7 +112,7 @@ class TableClient:
         Yields:
             The workspace. Its vectors are freed when the ``async with`` block ends.
         """
-        vectors = TableVectors(self.router, new_identity(self.me.name).incarnation)
+        vectors = TableVectors(self.router)
         try:
             yield vectors
         finally:
@@ -344,20 +344,21 @@ class TableClient:
         payload = RowPayload(self.name, rows, count) if rows else None
         refusals: dict[int, str] = {}  # by slice
         versions = computed_from or self._pulled or [0] * count
-        sent: set[int] = set()
+        tickets: dict[int, int] = {}  # of the slices to which the push has been sent
         window = self._window
         sequence = await window.open()
 
-        async def send_part(call: GroupCall) -> PushReply:
-            """Send the push to one group of slices, and wait until it is committed there.
+        async def send_part(call: GroupCall, whole: Sequence[int]) -> PushReply:
+            """Send the push to a group of slices, or a part of it, and wait until it is committed.
 
-            A shard may have forgotten this worker's earlier pushes, and so be unable to recognize
-            retries. A push that was never sent before is then repeated with the flag ``first``, which
-            tells the shard that the push cannot have been applied before.
+            A shard rejects a push whose ticket is so old that it may have forgotten the push. If the
+            push cannot have been applied, it is repeated with a new ticket; see
+            `paramserver.shard.dedup`. The slices of the ``whole`` group share one ticket, because a
+            retry may divide them differently. It never merges groups.
             """
             group, chains = call.group, call.entry.chain_versions
-            is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
-            sent.update(group.indices)
+            if not (is_retry := whole[0] in tickets):
+                tickets.update(dict.fromkeys(whole, self._ticket))
             for index in group.indices if is_retry else ():
                 refusals.pop(index, None)  # there may be room by now
             counts, buffers = payload.of(group) if payload is not None else ((), [])
@@ -368,6 +369,7 @@ class TableClient:
                 window.acknowledged_below,
                 scale,
                 [PushedSlice(at, chains[at], versions[at]) for at in group.indices],
+                ticket=tickets[whole[0]],
                 learning_rate=learning_rate,
                 rows=counts,
                 encoded=isinstance(values, Encoded),
@@ -384,9 +386,12 @@ class TableClient:
                     refusals.update({at: error.text for at in group.indices if mask >> at & 1})
                     return PushReply(True, 0, 0, 0)
                 except StaleSequence as error:
-                    if message.first or is_retry or not error.detail.get("forgotten"):
+                    ticket = error.detail.get("ticket", 0)
+                    if ticket <= message.ticket or (is_retry and error.detail["forgotten"]):
                         raise
-                    message = replace(message, first=True)
+                    tickets.update(dict.fromkeys(whole, ticket))
+                    message = replace(message, ticket=ticket)
+            self._ticket = max(self._ticket, reply.ticket)
             while rules is not None and not reply.committed:
                 poll = replace(message, rules=rules(), poll=True)
                 polled = await call.request(poll, timeout=self.router.timeout)
@@ -404,10 +409,10 @@ class TableClient:
 
         async def send(call: GroupCall) -> list[PushReply]:
             if payload is None:
-                return [await send_part(call)]
+                return [await send_part(call, call.group.indices)]
             replies = []
             for part in payload.split(call.group, call.entry.spec.bounds):
-                replies.append(await send_part(replace(call, group=part)))
+                replies.append(await send_part(replace(call, group=part), call.group.indices))
                 call.retry.deadline.restart()
             return replies
 

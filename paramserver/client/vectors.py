@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import secrets
 import sys
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from typing import Any
@@ -44,8 +45,9 @@ class TableVectors:
     """Named vectors of a table's size, sharded and replicated together with its weights.
 
     Get one from `TableClient.vectors`. Vectors are immutable, except "weights", which can be
-    reassigned. Only one client at a time can use a table's vectors: the one that opened them last.
-    Calls must not overlap, and after a failed request the vectors must be reopened.
+    reassigned. Only one client at a time can use a table's vectors: a workspace's first call takes
+    them over from all others. Calls must not overlap, and after a failed request the vectors must be
+    reopened.
 
     Example:
         ```python
@@ -56,8 +58,8 @@ class TableVectors:
         ```
     """
 
-    def __init__(self, router: Router, owner: int) -> None:
-        self._router, self._table, self._owner = router, router.table, owner
+    def __init__(self, router: Router) -> None:
+        self._router, self._table, self._owner = router, router.table, 0
         self._ids = {WEIGHTS: 0, GRADIENT: 1}
         self._last_id = 1
         self._request = 0
@@ -168,6 +170,8 @@ class TableVectors:
 
     async def close(self) -> None:
         """Free all vectors. A shard that does not respond frees them when vectors are next opened."""
+        if not self._owner:
+            return
         self._dropped += [number for number in self._ids.values() if number > 1]
         with contextlib.suppress(ParamserverError, TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT):
@@ -198,6 +202,17 @@ class TableVectors:
             )
         return self._ids[name]
 
+    async def _new_owner(self) -> int:
+        """Return a fencing token that is higher than those of the workspaces that were used before."""
+
+        def ask(call: GroupCall) -> Awaitable[ComputeReply]:
+            return call.request(
+                CombineVectors(self._table, 0, 0, call.refs, [], None, [], [], None)
+            )
+
+        highest = max(reply.owner for reply in await self._router.send_to_all(ask))
+        return highest + 1 + secrets.randbits(32)  # another client may have got the same replies
+
     async def _send(
         self,
         combinations: Sequence[LinearCombination],
@@ -212,6 +227,7 @@ class TableVectors:
                 f"the vectors of table {self._table!r} are busy or have failed: reopen them"
             )
         self._busy = True
+        self._owner = self._owner or await self._new_owner()
         self._request += 1
 
         def send(call: GroupCall) -> Awaitable[ComputeReply]:

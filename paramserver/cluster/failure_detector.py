@@ -68,10 +68,25 @@ async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
 async def is_gone(pool: ConnectionPool, member: Member) -> bool:
     """Return True if a peer's address refuses connections, or belongs to another incarnation."""
     try:
-        remote = (await pool.connection(member.address, PROBE_TIMEOUT)).remote
+        connection = await pool.connection(member.address, PROBE_TIMEOUT)
     except ParamserverError as error:
         return isinstance(error.__cause__, ConnectionRefusedError)
-    return (remote.name, remote.incarnation) != member.id
+    if connection.remote.name != member.name:
+        return True
+    return connection.remote.incarnation != member.incarnation and await _answers(connection)
+
+
+async def _answers(connection: Channel) -> bool:
+    """Return True if the process at the other end of a connection answers a probe.
+
+    A connection to another incarnation of a peer does not prove that the peer is dead. Incarnations
+    have no order, so it may be one to the peer's predecessor, whose machine failed without closing it.
+    """
+    try:
+        await connection.request(Probe(), timeout=PROBE_INTERVAL)
+    except ParamserverError:
+        return False
+    return True
 
 
 @dataclass(eq=False, repr=False)
@@ -340,9 +355,9 @@ class FailureDetector:
         """Return a connection to a peer, or None if its liveness cannot be determined.
 
         Raises:
-            PeerGone: A later incarnation of the peer has the address. It is also raised if the peer was
-                seen alive, and its address now refuses connections or belongs to another peer. A peer
-                never seen alive may merely advertise a wrong address.
+            PeerGone: Another incarnation of the peer answers at the address. It is also raised if the
+                peer was seen alive, and its address now refuses connections or belongs to another peer.
+                A peer never seen alive may merely advertise a wrong address.
         """
         try:
             connection = await self.pool.connection(address, self.timeout)
@@ -360,8 +375,7 @@ class FailureDetector:
             self._seen_alive.add(peer)
             self._suspects.discard(peer)
             return connection
-        restarted = remote.name == peer.name and remote.incarnation > peer.incarnation
-        if peer in self._seen_alive or restarted:
+        if peer in self._seen_alive or (remote.name == peer.name and await _answers(connection)):
             raise PeerGone
         return None
 

@@ -71,7 +71,6 @@ async def verify_membership(
     others = [member for member in await members.read() if member.name != me.name]
     if join is not None and all(other.address != join for other in others):
         await _verify_coordinator_address(join, others, pool, timeout)
-    others.sort(key=lambda member: member.incarnation)
     rejection: NotReady | None = None
     for other in others[-MAX_MEMBERS_TRIED:]:
         try:

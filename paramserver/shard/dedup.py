@@ -18,9 +18,16 @@ The windows are replicated with the weights; see `DedupLog.apply_entry`. The log
 workers; see `DedupLog.evict`.
 
 To bound its memory, the log expires the windows of the least recently active workers. A delayed retry
-from such a worker must not be mistaken for a new push. Incarnation numbers only increase, so an
-unknown worker is certainly new if its incarnation is higher than every expired incarnation. Any other
-unknown worker is rejected, unless it declares that it has never sent this push before.
+from such a worker must not be mistaken for a new push, so pushes are dated by a logical clock (Lamport
+1978). Each reply carries a *ticket* that is higher than all that the log has seen. A push carries the
+highest ticket that its worker had received when it first sent the push. The *watermark* is the highest
+ticket in an expired window, so the log cannot have forgotten a push whose ticket is above it. Any other
+push that the log does not know is rejected with a new ticket. If the worker knows that no earlier
+attempt was applied, it sends the push again with that ticket.
+
+A worker that has received no reply yet sends the ticket 0. The log accepts such pushes from its first
+`MAX_WORKERS` workers, whom it never forgets. It can therefore tell any later worker that its push was
+not applied, even if that worker's first attempt went unanswered.
 """
 
 from __future__ import annotations
@@ -40,7 +47,7 @@ MAX_UNACKED = 4096
 MAX_WORKERS = 1024
 """Maximum number of workers that have a window. It equals a peer's limit on connections."""
 MAX_EVICTED = 4096
-"""Maximum number of evicted incarnations tracked individually."""
+"""Number of evicted incarnations to remember. A run's scheduler remembers fewer."""
 NEVER = -1
 
 
@@ -58,6 +65,7 @@ UNSEEN = PushState()
 class _Window:
     acknowledged_below: int = 0
     highest: int = NEVER  # highest applied sequence number
+    ticket: int = 0  # highest ticket of its pushes
     seen: dict[int, PushState] = field(default_factory=dict)
 
     @property
@@ -69,13 +77,17 @@ class DedupLog:
     """Records each worker's recent pushes to one table, and the workers that were evicted.
 
     Sets of slices are passed as bitmasks, in which bit ``i`` stands for slice ``i``.
+
+    Attributes:
+        ticket: The ticket for a reply, which is higher than all that the log has seen.
     """
 
     def __init__(self) -> None:
         self._windows: dict[PeerId, _Window] = {}  # most recently active last
-        self._expired_watermark = NEVER
+        self._watermark = NEVER
+        self._unticketed: dict[PeerId, None] = {}  # the workers that have pushed with the ticket 0
         self._evicted: dict[PeerId, None] = {}
-        self._evicted_watermark = NEVER
+        self.ticket = 1
 
     def __repr__(self) -> str:
         return f"<DedupLog of {len(self._windows)} workers, {len(self._evicted)} evicted>"
@@ -85,34 +97,37 @@ class DedupLog:
         if worker in self._evicted:
             raise Evicted(f"{worker} was evicted from the run: its pushes are rejected")
 
-    def check(
-        self, worker: PeerId, sequence: int, acknowledged_below: int, *, first: bool = False
-    ) -> PushState:
+    def raise_if_forgotten(self, worker: PeerId, ticket: int) -> None:
+        """Reject a push that is not in its worker's window, unless its ticket shows that it is new.
+
+        Raises:
+            StaleSequence: ``detail["ticket"]`` is a valid ticket. ``detail["forgotten"]`` is False if
+                no attempt of the push has been applied, and True if the log cannot tell.
+        """
+        if ticket <= self._watermark:
+            raise StaleSequence(
+                f"a push of {worker} may be a duplicate: the worker was idle for too long, and its "
+                "deduplication records expired",
+                ticket=self.ticket,
+                forgotten=ticket > 0 or worker in self._unticketed,
+            )
+
+    def check(self, worker: PeerId, sequence: int, acknowledged_below: int) -> PushState:
         """Validate a push and return its state, without recording it. `begin` records a new push.
+
+        If the push is new to any slice, the caller must also call `raise_if_forgotten`.
 
         Args:
             worker: The pushing worker.
             sequence: The push's sequence number.
             acknowledged_below: The worker has received replies to all pushes below this number.
-            first: True if the worker knows that this push cannot have been applied before.
 
         Raises:
             Evicted: The worker was evicted.
-            StaleSequence: The sequence number is outside the worker's window, or the worker may
-                have been expired, in which case ``detail["forgotten"]`` is set.
+            StaleSequence: The sequence number is outside the worker's window.
         """
         self.raise_if_evicted(worker)
-        window = self._windows.get(worker)
-        if window is None:
-            if worker.incarnation <= self._evicted_watermark:
-                raise Evicted(f"{worker} may have been evicted from the run: restart it")
-            if worker.incarnation <= self._expired_watermark and not first:
-                raise StaleSequence(
-                    f"push {sequence} of {worker} may be a duplicate: the worker was idle for too "
-                    "long, and its deduplication records expired",
-                    forgotten=True,
-                )
-            window = _Window()
+        window = self._windows.get(worker) or _Window()
         below = max(window.acknowledged_below, acknowledged_below)
         offset = sequence - below
         if offset < 0:
@@ -132,17 +147,21 @@ class DedupLog:
         window = self._windows.get(worker)
         return window.seen.get(sequence, UNSEEN).in_flight if window is not None else 0
 
-    def begin(self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int) -> None:
+    def begin(
+        self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int, ticket: int
+    ) -> None:
         """Mark a push as in flight at the slices in the bitmask ``slices``."""
-        window = self._advance(worker, acknowledged_below)
+        window = self._advance(worker, acknowledged_below, ticket)
         seen = window.seen.get(sequence, UNSEEN)
         window.seen[sequence] = PushState(seen.in_flight | slices, seen.applied)
         if len(self._windows) > MAX_WORKERS:
             self._expire_oldest()
 
-    def record(self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int) -> None:
+    def record(
+        self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int, ticket: int
+    ) -> None:
         """Mark a push as applied at the slices in the bitmask ``slices``, without a call of `begin`."""
-        window = self._advance(worker, acknowledged_below)
+        window = self._advance(worker, acknowledged_below, ticket)
         in_flight, applied = window.seen.get(sequence, UNSEEN)
         if in_flight or sequence >= window.acknowledged_below:
             window.seen[sequence] = PushState(in_flight, applied | slices)
@@ -151,19 +170,31 @@ class DedupLog:
         if len(self._windows) > MAX_WORKERS:
             self._expire_oldest()
 
-    def _advance(self, worker: PeerId, acknowledged_below: int) -> _Window:
+    def _advance(self, worker: PeerId, acknowledged_below: int, ticket: int) -> _Window:
         """Forget a worker's acknowledged pushes, and return the window of its remaining pushes.
 
-        The worker becomes the most recently active, and so the last to be expired.
+        The worker becomes the most recently active.
         """
         window = self._windows.pop(worker, None) or _Window()
         self._windows[worker] = window
+        if ticket > window.ticket:
+            window.ticket, self.ticket = ticket, max(self.ticket, ticket + 1)
+        elif not ticket:
+            self._record_unticketed(worker)
         if acknowledged_below > window.acknowledged_below:
             window.acknowledged_below = acknowledged_below
             for old, seen in [*window.seen.items()]:
                 if old < acknowledged_below and not seen.in_flight:
                     del window.seen[old]
         return window
+
+    def _record_unticketed(self, worker: PeerId) -> None:
+        self._unticketed[worker] = None
+        if len(self._unticketed) > MAX_WORKERS:
+            self._raise_watermark(0)  # so that no further worker is added
+
+    def _raise_watermark(self, ticket: int) -> None:
+        self._watermark, self.ticket = max(self._watermark, ticket), max(self.ticket, ticket + 1)
 
     def end(self, worker: PeerId, sequence: int, slices: int, applied: int) -> None:
         """Record that a push is no longer in flight at the slices in the bitmask ``slices``.
@@ -196,41 +227,46 @@ class DedupLog:
         applying it. Had A died before sending the batch, B would have neither the update nor the
         entry, and would apply the retry.
         """
-        name, incarnation, sequence, acknowledged_below, kind = entry
+        name, incarnation, sequence, acknowledged_below, kind, ticket = entry
         worker, bit = PeerId(name, incarnation), 1 << index
-        if kind is EntryKind.EXPIRED_WATERMARK:
-            self._expired_watermark = max(self._expired_watermark, incarnation)
-        elif kind is EntryKind.EVICTED_WATERMARK:
-            self._evicted_watermark = max(self._evicted_watermark, incarnation)
+        if kind is EntryKind.WATERMARK:
+            self._raise_watermark(ticket)
+        elif kind is EntryKind.UNTICKETED:
+            self._record_unticketed(worker)
         elif kind is EntryKind.EVICTED:
             self.evict(worker)
         else:
-            self.record(worker, sequence, acknowledged_below, bit)
+            self.record(worker, sequence, acknowledged_below, bit, ticket)
 
     def entries(self, index: int) -> list[DedupEntry]:
         """Export the entries that another replica of slice ``index`` needs to recognize retries."""
         entries = [
-            DedupEntry("", self._expired_watermark, kind=EntryKind.EXPIRED_WATERMARK),
-            DedupEntry("", self._evicted_watermark, kind=EntryKind.EVICTED_WATERMARK),
+            *(DedupEntry(*worker, kind=EntryKind.UNTICKETED) for worker in self._unticketed),
             *(DedupEntry(*worker, kind=EntryKind.EVICTED) for worker in self._evicted),
         ]
+        if self._watermark != NEVER:
+            entries.append(DedupEntry("", 0, kind=EntryKind.WATERMARK, ticket=self._watermark))
         for worker, window in self._windows.items():
             below = window.acknowledged_below
             if below:  # represents all earlier pushes
-                entries.append(DedupEntry(*worker, below - 1, below))
+                entries.append(DedupEntry(*worker, below - 1, below, ticket=window.ticket))
             entries += [
-                DedupEntry(*worker, sequence, below)
+                DedupEntry(*worker, sequence, below, ticket=window.ticket)
                 for sequence, seen in window.seen.items()
                 if seen.applied >> index & 1
             ]
         return entries
 
     def _expire_oldest(self) -> None:
-        """Expire the least recently active worker that has no push in flight."""
-        for worker, window in self._windows.items():
+        """Expire the worker with the lowest ticket that has no push in flight.
+
+        The order of the windows only breaks ties. A promotion merges another log into this one, whose
+        old windows would otherwise displace recent ones, and raise the watermark past current tickets.
+        """
+        for worker, window in sorted(self._windows.items(), key=lambda item: item[1].ticket):
             if not window.in_flight:
                 del self._windows[worker]
-                self._expired_watermark = max(self._expired_watermark, worker.incarnation)
+                self._raise_watermark(window.ticket)
                 return
 
     def drop(self, index: int) -> None:
@@ -256,8 +292,6 @@ class DedupLog:
         """
         self._evicted[worker] = None
         if len(self._evicted) > MAX_EVICTED:
-            oldest = next(iter(self._evicted))
-            del self._evicted[oldest]
-            self._evicted_watermark = max(self._evicted_watermark, oldest.incarnation)
+            del self._evicted[next(iter(self._evicted))]
         window = self._windows.get(worker)
         return max([window.highest, *window.in_flight]) if window is not None else NEVER

@@ -241,12 +241,14 @@ class PushReply:
         duplicates: The number of slices that had already applied the push.
         staleness: Updates applied since the pulled version, summed over slices.
         slices: The number of slices to which the push was new.
+        ticket: The ticket for the worker's later pushes, or 0 if the reply has none.
     """
 
     committed: bool
     duplicates: int
     staleness: int
     slices: int
+    ticket: int = 0
 
 
 @message(68)
@@ -256,9 +258,9 @@ class Push(RequestMessage[PushReply]):
     Attributes:
         acknowledged_below: The worker has received replies to all its pushes below this number.
         scale: Multiplier that the shard applies to the gradient.
-        first: True if this push cannot have been applied before. A shard expires long-idle workers
-            and rejects their pushes as possible retries; if that happens to a first attempt, the
-            worker resends it with this flag.
+        ticket: The highest `PushReply.ticket` that the worker had received when it first sent this
+            push, or 0. It tells the shard whether it may have forgotten the push; see
+            `paramserver.shard.dedup`.
         learning_rate: If given, it replaces the scheduled rate for this update, which is the dense
             elements' rate if the table has any.
         rows: The number of rows in the body, for each sparse table.
@@ -276,7 +278,7 @@ class Push(RequestMessage[PushReply]):
     acknowledged_below: Count
     scale: Scale
     slices: list[PushedSlice]
-    first: bool = False
+    ticket: Count = 0
     learning_rate: RateValue | None = None
     rows: RowCounts = ()
     encoded: bool = False

@@ -93,4 +93,5 @@ def push_reply(push: SequencedPush, *, committed: bool) -> Response:
 
     The staleness covers only the slices that had not applied the push before.
     """
-    return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
+    staleness, ticket = sum(push.staleness), push.table.dedup.ticket
+    return Response(PushReply(committed, push.duplicates, staleness, len(push.new), ticket))

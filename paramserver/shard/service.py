@@ -432,7 +432,7 @@ class Shard:
         runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
         staleness = apply_directly(table, message, slices[0], gradient, runner) if runner else None
         if staleness is not None:
-            response = Response(PushReply(True, 0, staleness, 1))
+            response = Response(PushReply(True, 0, staleness, 1, table.dedup.ticket))
             if slices[0].replicated and slices[0].is_committed:  # a chain of one
                 return response
             return self._after_commit(request, table, slices, lambda: response)
@@ -477,11 +477,12 @@ class Shard:
         table.raise_if_paused(min(slice_.n for slice_ in slices))
         worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
         below = message.acknowledged_below
-        seen = table.dedup.check(worker, sequence, below, first=message.first)
+        seen = table.dedup.check(worker, sequence, below)
         new = [s for s in slices if not (seen.applied | seen.in_flight) >> s.index & 1]
         if new and message.poll:
             raise NotReady(f"push {sequence} of {worker} was lost with its round: send it again")
         if new:
+            table.dedup.raise_if_forgotten(worker, message.ticket)
             values, _ = self._pushed(request, table, slices, [()], decoded)
             if not is_finite(values):
                 table.rejected += 1
@@ -491,7 +492,7 @@ class Shard:
             join_rounds(table, message, new, values, request.body, now)
         pulled = {ref.slice: ref.n for ref in message.slices}
         staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
-        pending = PushReply(False, len(slices) - len(new), staleness, len(new))
+        pending = PushReply(False, len(slices) - len(new), staleness, len(new), table.dedup.ticket)
         times = {s: closes_at(s.round, rules, now) for s in slices if s.round is not None}
         if due := [slice_ for slice_, time in times.items() if time <= now]:
             self._applier.submit(RoundWork(table, due))
@@ -718,7 +719,8 @@ class Shard:
         await self._applier.submit(work, request.keep().release)
 
         def reply() -> Response:
-            return Response(ComputeReply(work.dots), [a.data.cast("B") for a in work.output])
+            owner = max(slice_.vectors.owner for slice_ in slices)
+            return Response(ComputeReply(work.dots, owner), [a.data.cast("B") for a in work.output])
 
         return await await_response(self._after_commit(request, table, slices, reply))
 

@@ -11,6 +11,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -167,6 +168,23 @@ async def test_removed_live_peer_registers_again_and_is_not_lost(cluster: Cluste
     await asyncio.sleep(4 * SUSPECT_AFTER_REFUSED)
     assert cluster.removals == removals
     assert cluster.is_member(peer)
+
+
+@pytest.mark.parametrize("offset", [-1, 1])
+@pytest.mark.parametrize("answers", [False, True])
+@simulated
+async def test_namesake_at_the_address_of_a_peer_proves_its_death_only_by_answering(
+    cluster: Cluster, offset: int, answers: bool
+) -> None:
+    """A connection that does not answer may be one to the peer's predecessor, left half open."""
+    namesake = await cluster.start_monitored("a")
+    if not answers:
+        cluster.freeze(namesake)
+    members = namesake.coordinator.members
+    assert members.own_info is not None
+    await members.register(replace(members.own_info, incarnation=FIRST_INCARNATION + offset))
+    await asyncio.sleep(4 * SUSPECT_AFTER_REFUSED)
+    assert (cluster.removals > 0) == answers
 
 
 @simulated

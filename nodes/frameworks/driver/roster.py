@@ -31,6 +31,8 @@ RECENT = 3.0
 MAX_WORKERS = 4096
 MAX_KEPT_LINES = 200
 """The number of output lines that are kept for each worker, to be shown if it fails to start."""
+MAX_PREDECESSORS = 16
+"""The number of earlier incarnations that are remembered for each worker name."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,6 +42,8 @@ class ScriptWorker:
     Attributes:
         report: The worker's latest report.
         seen_at: The time at which that report arrived.
+        predecessors: The incarnations of the latest processes that had its name before.
+        joined_as: Its incarnation in the run, if it has joined. It differs after a rejoin.
         unshown: The worker's latest output lines that the user has not been shown.
         accepted_at: The time at which the worker called ``prepare``, or None if it has not done so yet.
         accepted_step: The run's step at that time.
@@ -51,6 +55,8 @@ class ScriptWorker:
 
     report: ReportScript
     seen_at: float
+    predecessors: list[int] = field(default_factory=list)
+    joined_as: int | None = None
     unshown: deque[Line] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_LINES))
     accepted_at: float | None = None
     accepted_step: int = 0
@@ -119,14 +125,17 @@ class Roster:
         """Return the record of the process that sent a report, creating the record if necessary.
 
         The result is None if a later process with the same name has replaced the sender.
+        Incarnations have no order, so the later process is the one whose first report arrives later.
         """
         old = self.workers.get(report.name)
         if old is not None and old.report.incarnation == report.incarnation:
             return old
-        if old is not None and old.report.incarnation > report.incarnation and not old.gone:
+        if old is not None and report.incarnation in old.predecessors and not old.gone:
             return None
+        earlier: list[int] = []
         if old is not None:
             old.gone = True
+            earlier = [*old.predecessors, old.report.incarnation, *filter(None, [old.joined_as])]
         elif len(self.workers) >= MAX_WORKERS:
             recent = {name: one for name, one in self.workers.items() if now - one.seen_at < RECENT}
             self.workers = {
@@ -135,6 +144,7 @@ class Roster:
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
         worker = self.workers[report.name] = ScriptWorker(replace(report, main=False), now)
+        worker.predecessors = [n for n in earlier if n != report.incarnation][-MAX_PREDECESSORS:]
         return worker
 
     def _record_lines(self, worker: ScriptWorker, *, promoted: bool) -> None:
@@ -227,9 +237,11 @@ class Roster:
         self._steps = run["steps"]
         for name, status in run["workers"].items():
             worker = self.workers.get(name)
-            if worker is not None and worker.accepted_at is not None and status["examples"]:
-                current = status["incarnation"] >= worker.report.incarnation
-                worker.worked |= current and run["steps"] > worker.accepted_step
+            if worker is None or status["incarnation"] in worker.predecessors:
+                continue
+            worker.joined_as = status["incarnation"]
+            if worker.accepted_at is not None and status["examples"]:
+                worker.worked |= run["steps"] > worker.accepted_step
 
     def review(self, name: str) -> Verdict | None:
         """Tell the supervisor how to treat a launched peer that has exited. Any thread may call this.

@@ -127,12 +127,13 @@ class _Node:
     """A member znode as it was last read: its session, its member, and an error if it is invalid.
 
     If the data becomes unreadable, ``info`` keeps the last valid member for as long as the same session
-    owns the znode.
+    owns the znode. ``created`` is the ID of the transaction that created the znode.
     """
 
     owner: int
     info: MemberInfo | None
     fault: str = ""
+    created: int = 0
 
 
 class Members:
@@ -198,7 +199,7 @@ class Members:
         )
 
     async def read(self) -> list[MemberInfo]:
-        """Read the registered peers from the store, bypassing the cached view.
+        """Read the registered peers from the store, oldest first, bypassing the cached view.
 
         Raises:
             Unavailable: The store was unreachable for two session timeouts.
@@ -210,7 +211,8 @@ class Members:
             return [await self._read(name) for name in names]
 
         nodes = await with_retries(self._store.session, self._layout.members, read_all)
-        return [node.info for node in nodes if node and node.info and not node.info.refusal]
+        ordered = sorted(filter(None, nodes), key=lambda node: node.created)
+        return [node.info for node in ordered if node.info and not node.info.refusal]
 
     async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
         """Return the operations that delete a peer's member znode.
@@ -304,8 +306,10 @@ class Members:
                 raise InvalidDocument(f"znode data names another peer: {info.name!r:.100}")
         except InvalidDocument as error:
             same = before is not None and before.owner == stat.owner
-            return _Node(stat.owner, before.info if same and before else None, str(error))
-        return _Node(stat.owner, info)
+            return _Node(
+                stat.owner, before.info if same and before else None, str(error), stat.czxid
+            )
+        return _Node(stat.owner, info, created=stat.czxid)
 
     # Registration
 

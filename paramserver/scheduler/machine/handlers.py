@@ -250,13 +250,17 @@ def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) ->
 
 
 def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
-    """Add a worker to the run, evicting its previous incarnation if that is still active.
+    """Add a worker to the run, evicting any other active incarnation of its name.
+
+    Incarnations have no order, so the evicted one is not banned. If this report is a delayed one of a
+    dead process, the live worker rejoins and evicts that process in turn. Two live processes cannot
+    go on doing so, because only one of them can be a member of the cluster.
 
     Raises:
         Evicted: The worker's dataset differs from the run's.
     """
-    if (other := run.workers.previous_incarnation(peer)) is not None:
-        run.evict(other, f"replaced by the later incarnation {peer}", now, ban=True)
+    if (other := run.workers.by_name.get(peer.name)) is not None:
+        run.evict(other, f"replaced by the incarnation {peer}", now)
     run.revision += 1
     if report.kind:
         run.kinds.add(report.kind)

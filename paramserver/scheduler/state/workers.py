@@ -145,17 +145,6 @@ class Workers:
             if now - state.last_seen <= self.heartbeat_timeout
         }
 
-    def previous_incarnation(self, peer: PeerId) -> PeerId | None:
-        """Return the active incarnation that a joining worker replaces, if any.
-
-        Raises:
-            Banned: A newer incarnation is already active.
-        """
-        other = self.by_name.get(peer.name)
-        if other is not None and other.incarnation > peer.incarnation:
-            raise Banned(f"{peer} was replaced by the later incarnation {other}")
-        return other
-
     def add(self, worker: Worker) -> None:
         """Register a worker that has joined."""
         self.active[worker.id] = worker

@@ -47,8 +47,9 @@ def apply_directly(
         return None
     worker = PeerId(message.worker, message.incarnation)
     sequence, below = message.sequence, message.acknowledged_below
-    if table.dedup.check(worker, sequence, below, first=message.first) is not UNSEEN:
+    if table.dedup.check(worker, sequence, below) is not UNSEEN:
         return None
+    table.dedup.raise_if_forgotten(worker, message.ticket)
     rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
     if step == 1 and slice_.state:
         return None
@@ -72,9 +73,10 @@ def apply_directly(
     table.staleness.add(staleness)
     table.applied += 1
     slice_.publish(out, bounded=bounded)
-    table.dedup.record(worker, sequence, below, 1 << slice_.index)
+    table.dedup.record(worker, sequence, below, 1 << slice_.index, message.ticket)
     if table.replication is not None:
-        table.replication.record((slice_,), DedupEntry(*worker, sequence, below))
+        entry = DedupEntry(*worker, sequence, below, ticket=message.ticket)
+        table.replication.record((slice_,), entry)
     return staleness
 
 
@@ -125,7 +127,7 @@ class SequencedPush(Work):
         if table.has_steps:
             raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
         sequence, acknowledged_below = message.sequence, message.acknowledged_below
-        seen = table.dedup.check(self.worker, sequence, acknowledged_below, first=message.first)
+        seen = table.dedup.check(self.worker, sequence, acknowledged_below)
         for slice_ in slices:
             stop, bit = start + slice_.size, 1 << slice_.index
             if seen.applied & bit:
@@ -139,7 +141,10 @@ class SequencedPush(Work):
             start = stop
         self.has_job = bool(self.new)
         if self.new:
-            table.dedup.begin(self.worker, sequence, acknowledged_below, self._new_mask)
+            table.dedup.raise_if_forgotten(self.worker, message.ticket)
+            table.dedup.begin(
+                self.worker, sequence, acknowledged_below, self._new_mask, message.ticket
+            )
         table.duplicates += not self.new and not self.in_flight_mask
 
     def __repr__(self) -> str:
@@ -185,7 +190,9 @@ class SequencedPush(Work):
             change.slice.publish(change.out, bounded=job.bounded)
         if table.replication is not None:
             push = self._message
-            entry = DedupEntry(*self.worker, push.sequence, push.acknowledged_below)
+            entry = DedupEntry(
+                *self.worker, push.sequence, push.acknowledged_below, ticket=push.ticket
+            )
             table.replication.record([change.slice for change in self._changes], entry)
         self._end([slice_ for slice_ in self.new if table.holds(slice_)])
 

@@ -30,17 +30,15 @@ class EntryKind(IntEnum):
     Attributes:
         PUSH: The slice has applied a push.
         EVICTED: The worker was evicted.
-        EXPIRED_WATERMARK: ``incarnation`` is the highest incarnation whose window the log has
-            expired.
-        EVICTED_WATERMARK: ``incarnation`` is the highest evicted incarnation that the log has
-            forgotten.
+        WATERMARK: ``ticket`` is the highest ticket of a push that the log may have forgotten.
+        UNTICKETED: The worker has pushed with the ticket 0.
         VECTORS_CHANGED: The solver vectors have changed; ``sequence`` is their revision.
     """
 
     PUSH = 0
     EVICTED = 1
-    EXPIRED_WATERMARK = 2
-    EVICTED_WATERMARK = 3
+    WATERMARK = 2
+    UNTICKETED = 3
     VECTORS_CHANGED = 4
 
 
@@ -55,6 +53,7 @@ class DedupEntry(NamedTuple):
         sequence: The push's sequence number.
         acknowledged_below: The worker has received replies to all pushes below this number.
         kind: What the entry records, and so which of the other fields it uses.
+        ticket: The push's ticket; see `paramserver.shard.dedup`.
     """
 
     worker: Name
@@ -62,6 +61,7 @@ class DedupEntry(NamedTuple):
     sequence: Count = 0
     acknowledged_below: Count = 0
     kind: Annotated[EntryKind, Strict(False)] = EntryKind.PUSH
+    ticket: Count = 0
 
 
 class VectorInfo(NamedTuple):

@@ -71,7 +71,7 @@ def join_rounds(
     """
     assert message.rules is not None
     worker, examples = PeerId(message.worker, message.incarnation), message.rules.examples
-    entry = DedupEntry(*worker, message.sequence, message.acknowledged_below)
+    entry = DedupEntry(*worker, message.sequence, message.acknowledged_below, ticket=message.ticket)
     sync = message.rules.sync
     rounds = {s.index: s.round or Round(allocate_resident(s.size), now, sync) for s in new}
     encoded, start = _copy_encoded(table, message, rounds, body), 0
@@ -89,7 +89,7 @@ def join_rounds(
             )
         start += slice_.size
     mask = sum(1 << index for index in rounds)
-    table.dedup.begin(worker, message.sequence, message.acknowledged_below, mask)
+    table.dedup.begin(worker, message.sequence, message.acknowledged_below, mask, message.ticket)
 
 
 def _copy_encoded(

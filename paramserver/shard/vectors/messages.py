@@ -48,9 +48,15 @@ class DotPair(NamedTuple):
 
 @message(81)
 class ComputeReply:
-    """Reply to `CombineVectors`: each slice's partial dot products. Body: any requested vector."""
+    """Reply to `CombineVectors`. Body: any requested vector.
+
+    Attributes:
+        dots: Each slice's partial dot products.
+        owner: The highest fencing token that the slices have seen.
+    """
 
     dots: list[list[float]]
+    owner: int
 
 
 @message(80)
@@ -60,8 +66,9 @@ class CombineVectors(RequestMessage[ComputeReply]):
     A client sends each request to all slices, and sends the next only after all have replied.
 
     Attributes:
-        owner: The client's incarnation. With ``request`` it identifies retries.
-        request: The client's request counter, starting at 1.
+        owner: The client's fencing token. With ``request`` it identifies retries.
+        request: The client's request counter, starting at 1. Request 0 only asks for the reply's
+            ``owner``.
         drop: The vectors to delete.
         put: ID under which to store the vector in the body, if any.
         combinations: The vectors to compute, in order.

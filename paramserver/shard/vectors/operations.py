@@ -79,7 +79,7 @@ class ComputeWork(Work):
         ops: list[Op] = []
         self._created, self.dots, self.output = [], [], []
         start = 0
-        for slice_ in self._slices:
+        for slice_ in self._slices if self._message.request else ():
             created: dict[int, Floats] = {}
             slice_.vectors.open(self._message.owner)
             if slice_.vectors.is_new(self._message.request):

@@ -40,7 +40,7 @@ class Vectors:
     """One slice's solver vectors, by ID.
 
     Attributes:
-        owner: Incarnation of the client that opened the vectors last.
+        owner: The fencing token of the client that opened the vectors last.
         last_request: Number of the owner's last applied request; requests start at 1.
         closed_steps: The number of BSP steps whose gradient has been stored.
         revision: Incremented on every change.

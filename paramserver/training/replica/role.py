@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_and_wait
+from paramserver.base import POLL_INTERVAL, Backoff, Notifier, cancel_and_wait, new_identity
 from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
@@ -103,7 +102,7 @@ class ScriptRole:
                 log.info("joining run %s again: %s", spec.name, error)
             await session.close()
             await backoff.sleep()
-            me = PeerId(me.name, max(time.time_ns(), me.incarnation + 1))
+            me = new_identity(me.name)
 
     async def _next_attempt(self, peer: PeerContext) -> RunSpec:
         """Wait until the cluster allots this worker to an attempt of its run that it can reach."""

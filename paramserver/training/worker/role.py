@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 
-from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_and_wait
+from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_and_wait, new_identity
 from paramserver.cluster import RunEntry
 from paramserver.config import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
@@ -38,24 +37,22 @@ class _Participation:
     """What a worker remembers about an attempt of a run, which it may join several times.
 
     Attributes:
-        incarnation: The incarnation under which the worker last joined. The run accepts each
-            incarnation only once.
+        joined: True once the worker has tried to join. The run accepts each incarnation only once.
         over: True once the run has finished, or this worker has declined it.
         declined: True if this worker failed at the run or was banned from it.
     """
 
-    incarnation: int | None = None
+    joined: bool = False
     over: bool = False
     declined: bool = False
 
     def next_identity(self, peer: PeerId) -> PeerId:
         """Return the identity under which the worker joins the run.
 
-        The first join uses the peer's own identity. Each later join uses a new, higher incarnation.
+        The first join uses the peer's own identity. Each later join uses a new incarnation.
         """
-        last = self.incarnation
-        self.incarnation = peer.incarnation if last is None else max(time.time_ns(), last + 1)
-        return PeerId(peer.name, self.incarnation)
+        again, self.joined = self.joined, True
+        return new_identity(peer.name) if again else peer
 
 
 class WorkerRole:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -295,15 +296,14 @@ async def test_push_is_not_retried_after_its_dedup_record_expired(
     monkeypatch.setattr(dedup, "MAX_WORKERS", 1)
     table = await rig.table()
     await table.push(ONE)
-    await (await rig.client.open_table("t")).push(ONE)
     pool, lost = table.router.pool, []
     real = pool.request
 
     async def request(address: str, message: Any, *body: Any, **how: Any) -> Any:
         if isinstance(message, Push) and not lost:
             lost.append(message)
-            with contextlib.suppress(StaleSequence):
-                await real(address, message, *body, **how)
+            await real(address, message, *body, **how)
+            await (await rig.client.open_table("t")).push(ONE)
             raise ConnectionLost("the reply is lost")
         return await real(address, message, *body, **how)
 
@@ -312,7 +312,33 @@ async def test_push_is_not_retried_after_its_dedup_record_expired(
         await table.push(ONE)
     monkeypatch.undo()
     await table.push(ONE)
-    assert (await table.pull() == -3).all()
+    assert (await table.pull() == -4).all()
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.parametrize("arrives", [False, True])
+async def test_new_client_retries_its_first_push_after_other_records_expired(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, lost: int, arrives: bool
+) -> None:
+    """Request 0 has no ticket and is rejected, and request 1 has one. One of them goes unanswered."""
+    monkeypatch.setattr(dedup, "MAX_WORKERS", 2)
+    table = await rig.table()
+    for _ in range(5):
+        await (await rig.client.open_table("t")).push(ONE)
+    pool, numbers = table.router.pool, itertools.count()
+    real = pool.request
+
+    async def request(address: str, message: Any, *body: Any, **how: Any) -> Any:
+        if isinstance(message, Push) and next(numbers) == lost:
+            with contextlib.suppress(StaleSequence):
+                if arrives:
+                    await real(address, message, *body, **how)
+            raise ConnectionLost("no reply")
+        return await real(address, message, *body, **how)
+
+    monkeypatch.setattr(pool, "request", request)
+    await table.push(ONE)
+    assert (await table.pull() == -6).all()
 
 
 async def test_invalid_staging_ends_only_its_request(rig: Rig) -> None:

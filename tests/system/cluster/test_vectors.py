@@ -85,6 +85,9 @@ async def test_last_client_to_open_vectors_owns_them() -> None:
             assert await last.compute(dots=[("a", "a")]) == [4.0 * SIZE]
             with pytest.raises(Rejected, match="a newer client has opened"):
                 await first.compute(dots=[("a", "a")])
+        for _ in range(20):  # the random part of a fencing token must not decide
+            async with table.vectors() as vectors:
+                await vectors.compute({"a": {"weights": 1.0}})
 
 
 async def test_vectors_survive_failover_with_exactly_once_requests() -> None:

@@ -93,7 +93,9 @@ class HostedRun:
         try:
             await self._session.run(ProgressLines())
         finally:
-            self._result.total_seconds = time.time() - self._writer.state.submitted
+            # The run was submitted by the clock of another machine, which may be ahead.
+            since = time.time() - self._writer.state.submitted
+            self._result.total_seconds = max(since, self._result.seconds)
 
     def _prepare(self) -> None:
         writer = self._writer

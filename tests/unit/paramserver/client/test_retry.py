@@ -77,7 +77,7 @@ async def test_retry_follows_moved_slices_with_the_same_sequence_number(
 
 
 @both_loops
-async def test_retry_after_regrouping_is_not_marked_first() -> None:
+async def test_retry_after_regrouping_keeps_its_ticket() -> None:
     async with fake_peers(2) as (old, new), open_map_client(old.address) as (pool, maps):
         old.map = cluster_map(1, old)
         await maps.refresh(2.0)
@@ -88,12 +88,12 @@ async def test_retry_after_regrouping_is_not_marked_first() -> None:
             return replace(applied(message), committed=False)
 
         def forget(message: Push) -> PushReply:
-            raise StaleSequence("this worker was forgotten", forgotten=True)
+            raise StaleSequence("this worker was forgotten", forgotten=True, ticket=9)
 
         old.reply, new.reply = work, applied
         with pytest.raises(StaleSequence):
             await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
-        assert [one.first for one in old.requests] == [False, False]
+        assert [one.ticket for one in old.requests] == [0, 0]
 
 
 @in_virtual_time

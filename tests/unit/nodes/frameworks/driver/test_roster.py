@@ -110,6 +110,17 @@ def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     assert roster.messages == [setup, first, second, first]
 
 
+@pytest.mark.parametrize("successor", [0, 2])
+def test_the_process_that_reports_later_replaces_the_other(successor: int) -> None:
+    roster = training("a")
+    roster.observe(progress(1, a=7))  # the first process has rejoined as incarnation 7
+    assert roster.record(report("a", successor), SCRIPT, 0).accepted
+    assert roster.record(report("a"), None, 0).end is not None
+    for incarnation, verdict in ((1, "crashed"), (7, "crashed"), (successor, "healthy")):
+        roster.observe(progress(5, a=incarnation))
+        assert roster.review("a") == verdict
+
+
 def test_output_keeps_the_last_state_of_nested_progress_bars() -> None:
     output = Output()
     for piece in (b"one\r", b"\n\r 10%", b"\r 20%"):

@@ -63,6 +63,12 @@ async def test_a_peer_registers_again_in_a_new_session(cluster: Cluster) -> None
 
 
 @on_every_backend
+async def test_members_are_read_in_the_order_of_their_registration(cluster: Cluster) -> None:
+    peers = [await cluster.peer(name, number) for name, number in (("b", 2), ("c", 1), ("a", 3))]
+    assert await peers[0].members.read() == [peer.info for peer in peers]
+
+
+@on_every_backend
 async def test_reading_members_survives_connection_loss(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b", register=False)
     assert await b.sees("a")

@@ -58,6 +58,17 @@ def test_weight_initialization_is_reassigned_after_eviction() -> None:
     assert request_work(run, B, 0.0) == InitWeights(0)
 
 
+@pytest.mark.parametrize("incarnation", [0, 2])
+def test_worker_that_joins_later_replaces_its_namesake_without_a_ban(incarnation: int) -> None:
+    """The later report may be a delayed one of a dead process, so the other must be able to rejoin."""
+    run, other = Run(spec(), 0.0), PeerId(A.name, incarnation)
+    apply_event(run, report(A), 0.0)
+    apply_event(run, report(other), 0.0)
+    with pytest.raises(Evicted, match="replaced") as caught:
+        apply_event(run, report(A), 0.0)
+    assert (type(caught.value), [*run.workers.active]) == (Evicted, [other])
+
+
 def test_microbatches_are_shared_and_reassigned_after_eviction() -> None:
     run = Run(spec(), 0.0)
     start_run(run, A, B)
