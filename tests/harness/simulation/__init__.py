@@ -1,6 +1,7 @@
 """A deterministic simulator: real peers in one process, in virtual time, with seeded faults.
 
 loop          an event loop that interleaves simulated processes in a seeded order
+clocks        each machine's time of day, which is wrong and jumps
 trace         the event log and its hash
 network       the simulated network, with latency, loss and partitions
 links         simulated connections

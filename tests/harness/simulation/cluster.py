@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.cluster.coordination.store.embedded import EmbeddedStore
@@ -29,8 +29,7 @@ from tests.harness.simulation.loop import MAX_WORK, Process
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
 
 FIRST_INCARNATION = 4 << 60
-"""Larger than any incarnation derived from the system clock, so later ones count up from it."""
-INCARNATION_STRIDE = 1 << 20
+"""The incarnation of the clients that never restart."""
 RESTART_DELAY = 0.5
 """Seconds before a peer that exited with an error is restarted, as by a supervisor."""
 
@@ -144,7 +143,7 @@ class Member:
     def _create_peer(self) -> Peer:
         cluster, process = self._cluster, self.process
         loop = cluster.fabric.loop
-        me = PeerId(self.name, FIRST_INCARNATION + self.starts * INCARNATION_STRIDE)
+        me = new_identity(self.name)
 
         def show(status: Callable[[], Any], ready: Callable[[], tuple[str, str]]) -> StatusStub:
             self.document = StatusStub(status, ready)

@@ -30,7 +30,7 @@ from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member
-from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_clock
+from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.faults import Fault, inject
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
@@ -213,39 +213,38 @@ async def run_detached_scenario(
     spec = scenario.spec
     world = DetachedCluster(spec, loop, trace, directory, scenario.hosts)
     cluster = world.cluster
-    with virtual_wall_clock(loop):
-        cluster.host.start()
-        peer = await cluster.host.running()
-        for member in cluster.members:
-            member.start()
-        runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
-        submitter = (
-            world.run_driver(None, None) if scenario.attached else runs.submit(spec.name, {}, {})
-        )
-        submitting = loop.create_task(submitter, context=cluster.host.process.context.copy())
-        async with asyncio.timeout(RUN_TIMEOUT):
-            while not world.drivers or not open_runs(world.storage):
-                await asyncio.sleep(0.1)
-            for kind, delay, seconds in scenario.faults:
-                await asyncio.sleep(delay)
-                await world.inject(kind, seconds)
-            while (
-                open_runs(world.storage)
-                or peer.view.map.runs
-                or not all(driver.down for _, driver in world.drivers)
-            ):
-                await asyncio.sleep(0.5)
-        await submitting
-        download = runs.download(spec.name, directory / "download")
-        state = await loop.create_task(download, context=cluster.host.process.context.copy())
-        if state.status != "done" or world.outcome is None:
-            raise InvariantViolation(f"the run is {state.status}: {state.error}")
-        outcome = RunOutcome.load(*world.outcome, directory / "download" / MODEL_FILE)
-        check_final_state(outcome, fault_free=False)
-        # A shard that was frozen may finish its part of a checkpoint after the run has ended.
-        froze = any(kind.startswith("freeze") for kind, *_ in scenario.faults)
-        folders = {key.partition("/")[0] for key in world.stored.checkpoints.directory.list("")}
-        if len(left := sorted(folders - {"log"})) > KEPT and not froze:
-            raise InvariantViolation(f"the run has left old checkpoints behind: {left}")
-        for member in (*cluster.members, cluster.host):
-            await member.leave()
+    cluster.host.start()
+    peer = await cluster.host.running()
+    for member in cluster.members:
+        member.start()
+    runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
+    submitter = (
+        world.run_driver(None, None) if scenario.attached else runs.submit(spec.name, {}, {})
+    )
+    submitting = loop.create_task(submitter, context=cluster.host.process.context.copy())
+    async with asyncio.timeout(RUN_TIMEOUT):
+        while not world.drivers or not open_runs(world.storage):
+            await asyncio.sleep(0.1)
+        for kind, delay, seconds in scenario.faults:
+            await asyncio.sleep(delay)
+            await world.inject(kind, seconds)
+        while (
+            open_runs(world.storage)
+            or peer.view.map.runs
+            or not all(driver.down for _, driver in world.drivers)
+        ):
+            await asyncio.sleep(0.5)
+    await submitting
+    download = runs.download(spec.name, directory / "download")
+    state = await loop.create_task(download, context=cluster.host.process.context.copy())
+    if state.status != "done" or world.outcome is None:
+        raise InvariantViolation(f"the run is {state.status}: {state.error}")
+    outcome = RunOutcome.load(*world.outcome, directory / "download" / MODEL_FILE)
+    check_final_state(outcome, fault_free=False)
+    # A shard that was frozen may finish its part of a checkpoint after the run has ended.
+    froze = any(kind.startswith("freeze") for kind, *_ in scenario.faults)
+    folders = {key.partition("/")[0] for key in world.stored.checkpoints.directory.list("")}
+    if len(left := sorted(folders - {"log"})) > KEPT and not froze:
+        raise InvariantViolation(f"the run has left old checkpoints behind: {left}")
+    for member in (*cluster.members, cluster.host):
+        await member.leave()

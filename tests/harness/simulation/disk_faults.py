@@ -59,7 +59,6 @@ from tests.harness.simulation.durability import (
     DurableCluster,
     DurableScenario,
     MemoryDirectory,
-    virtual_wall_clock,
 )
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
@@ -550,18 +549,17 @@ async def run_disk_scenario(
 ) -> None:
     """Use a table or train a run through the scenario's faults; ``events`` counts the restores."""
     kind = {"table": _Table, "detached run": _DetachedRun}.get(scenario.subject, _Run)
-    with virtual_wall_clock(loop):
-        subject = kind(scenario, FaultyDisk(loop, trace), directory, events)
-        subject.build(trace)
-        with subject.observed():
-            await subject.start()
-            faults = asyncio.create_task(subject.inject())
-            try:
-                async with asyncio.timeout(SETTLE_TIMEOUT):
-                    await subject.use()
-            finally:
-                await cancel_and_wait(faults)
-                await subject.shut_down()
-        # A process that is killed while it exits has no chance to end its tasks.
-        for task in asyncio.all_tasks() - {asyncio.current_task()}:
-            await cancel_and_wait(task)
+    subject = kind(scenario, FaultyDisk(loop, trace), directory, events)
+    subject.build(trace)
+    with subject.observed():
+        await subject.start()
+        faults = asyncio.create_task(subject.inject())
+        try:
+            async with asyncio.timeout(SETTLE_TIMEOUT):
+                await subject.use()
+        finally:
+            await cancel_and_wait(faults)
+            await subject.shut_down()
+    # A process that is killed while it exits has no chance to end its tasks.
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        await cancel_and_wait(task)

@@ -559,7 +559,7 @@ class _Faults:
 
 @contextlib.contextmanager
 def virtual_wall_clock(loop: SimulatedLoop) -> Iterator[None]:
-    """Make `time.time` follow the loop, since a restarted cluster's first map revision is the time."""
+    """Make `time.time` follow the loop, and be the same in all processes."""
 
     def now() -> float:
         return 1.8e9 + loop.time()
@@ -572,33 +572,32 @@ async def run_durable_scenario(
     scenario: DurableScenario, loop: SimulatedLoop, trace: Trace
 ) -> None:
     """Use a durable table through the scenario's faults, and shut down."""
-    with virtual_wall_clock(loop):
-        world = DurableCluster(loop, trace, scenario)
-        clients = _Clients(world)
-        faults = _Faults(world, clients)
-        world.storage.on_create = clients.check_commit
-        await world.start()
-        await loop.create_task(clients.create(), context=world.process.context.copy())
+    world = DurableCluster(loop, trace, scenario)
+    clients = _Clients(world)
+    faults = _Faults(world, clients)
+    world.storage.on_create = clients.check_commit
+    await world.start()
+    await loop.create_task(clients.create(), context=world.process.context.copy())
 
-        async def inject() -> None:
-            for name in scenario.faults:
-                await asyncio.sleep(loop.random.uniform(0, 3))
-                world.cluster.record(f"fault: {name}")
-                fault: Callable[[], Awaitable[None]] = getattr(faults, name)
-                await fault()
-            await asyncio.sleep(loop.random.uniform(1, 3))
-            clients.healthy.clear()
-            await asyncio.wait_for(clients.healthy.wait(), SETTLE_TIMEOUT)
-            world.storage.full, clients.finishing = False, True
+    async def inject() -> None:
+        for name in scenario.faults:
+            await asyncio.sleep(loop.random.uniform(0, 3))
+            world.cluster.record(f"fault: {name}")
+            fault: Callable[[], Awaitable[None]] = getattr(faults, name)
+            await fault()
+        await asyncio.sleep(loop.random.uniform(1, 3))
+        clients.healthy.clear()
+        await asyncio.wait_for(clients.healthy.wait(), SETTLE_TIMEOUT)
+        world.storage.full, clients.finishing = False, True
 
-        using = loop.create_task(clients.run(), context=world.process.context.copy())
-        async with asyncio.timeout(SETTLE_TIMEOUT * (len(scenario.faults) + 2)):
-            await asyncio.gather(using, inject())
-        world.kill(world.up)
-        await faults.restart()
-        await asyncio.sleep(1)
-        if tables := await world.client.tables():
-            raise InvariantViolation(f"a dropped table came back: {tables}")
-        if left := [key for key in world.storage.files if key.startswith("tables/")]:
-            raise InvariantViolation(f"a dropped table left files: {left}")
-        await world.close()
+    using = loop.create_task(clients.run(), context=world.process.context.copy())
+    async with asyncio.timeout(SETTLE_TIMEOUT * (len(scenario.faults) + 2)):
+        await asyncio.gather(using, inject())
+    world.kill(world.up)
+    await faults.restart()
+    await asyncio.sleep(1)
+    if tables := await world.client.tables():
+        raise InvariantViolation(f"a dropped table came back: {tables}")
+    if left := [key for key in world.storage.files if key.startswith("tables/")]:
+        raise InvariantViolation(f"a dropped table left files: {left}")
+    await world.close()

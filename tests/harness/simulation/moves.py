@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
+from unittest import mock
 
 import numpy as np
 
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import PeerId, new_identity
 from paramserver.client.operator import Operator
 from paramserver.client.routing import Router
 from paramserver.client.sparse import SparseTableClient
@@ -34,6 +35,8 @@ HOT_IDS = np.arange(-32, 0)
 PUSHERS = 2
 PUSH_INTERVAL, SPARSE_PUSH_INTERVAL = 0.2, 0.5
 """Maximum seconds between the pushes of one client."""
+MAX_WINDOWS = 12
+"""The number of clients that a shard remembers. Most pushes come from a new client."""
 CLIENT_TIMEOUT = 30.0
 """Seconds for which clients retry; longer than any fault."""
 SETTLE_TIMEOUT = 60.0
@@ -66,7 +69,7 @@ class Library:
         )
         self._maps = RemoteMap(self._pool, [cluster.address])
         self._client = Operator(config.name, self._pool, self._maps, me, CLIENT_TIMEOUT)
-        self._sent = self._acknowledged = 0
+        self._sent = self._acknowledged = self._pushing = 0
         self._finishing = False
         self._drained: list[PeerId] = []
 
@@ -84,10 +87,11 @@ class Library:
             InvariantViolation: A push was lost or doubled, or the table did not become balanced.
         """
         try:
-            async with asyncio.TaskGroup() as group:
-                for at, name in drains:
-                    group.create_task(self._drain(at, name))
-                await self._use_table()
+            with mock.patch("paramserver.shard.dedup.MAX_WORKERS", MAX_WINDOWS):
+                async with asyncio.TaskGroup() as group:
+                    for at, name in drains:
+                        group.create_task(self._drain(at, name))
+                    await self._use_table()
         except* InvariantViolation as violations:
             raise violations.exceptions[0] from None
         finally:
@@ -139,7 +143,7 @@ class Library:
             )
 
     def _open(self, index: int) -> TableClient | SparseTableClient:
-        me = PeerId(f"client-{index}", FIRST_INCARNATION)
+        me = new_identity(f"client-{index}")
         entry = self._maps.view.map.tables[TABLE]
         table = TableClient(
             Router(self._pool, self._maps, TABLE, entry.attempt, timeout=CLIENT_TIMEOUT), me
@@ -150,12 +154,17 @@ class Library:
         table, loop = self._open(index), self._cluster.fabric.loop
         interval = SPARSE_PUSH_INTERVAL if self._sparse else PUSH_INTERVAL
         while not settled.done():
+            # A push that many later clients overtake fails, because the shards may have forgotten it.
+            if not self._pushing:
+                table = self._open(index)
+            self._pushing += 1
             if isinstance(table, SparseTableClient):
                 ids = np.append(HOT_IDS, self._sent)
                 self._sent += 1
                 await table.push(ids, np.ones((len(ids), table.dim), np.float32))
             else:
                 await table.push(np.ones(SIZE, np.float32))
+            self._pushing -= 1
             self._acknowledged += 1
             await asyncio.sleep(loop.random.uniform(0.0, interval))
 

@@ -11,7 +11,7 @@ import time
 import traceback
 from collections import Counter, deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from unittest import mock
 from paramserver.base.wording import suppress_echo
 from paramserver.scheduler.run_document import RunDocument
 from tests.harness.simulation.arithmetic import counts
+from tests.harness.simulation.clocks import jumping_clocks
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
@@ -28,7 +29,6 @@ from tests.harness.simulation.durability import (
     DurableScenario,
     MemoryDirectory,
     run_durable_scenario,
-    virtual_wall_clock,
 )
 from tests.harness.simulation.faults import TERMINATE, inject
 from tests.harness.simulation.invariants import InvariantChecker, MapPollChecker, check_final_state
@@ -150,9 +150,10 @@ def simulate_scenario(
         suppress_echo(),
         mock.patch("paramserver.shard.memory.MIN_POOLED_SIZE", 1),  # or no array would be reused
         mock.patch("secrets.token_hex", lambda size: names.randbytes(size).hex()),
+        mock.patch("secrets.randbits", random.Random(f"{seed} incarnations").getrandbits),
         _capture_logs(loop, trace),
         small_limits(getattr(scenario, "limits", ())),
-        virtual_wall_clock(loop) if storage else nullcontext(),
+        jumping_clocks(loop, seed),
         checked_takeovers(loop.violations.append),
         ExitStack() as observers,
     ):
