@@ -11,6 +11,7 @@ not keep old versions of slices in memory (`paramserver.shard`).
 - `slices` pins slices on their primaries, and moves them to and from a checkpoint's files.
 - `tables` decides when the tables of the client library are checkpointed and restored.
 - `runs` adds the scheduler's state to a run's checkpoints, and exports its models.
+- `saved_map` keeps a copy of the cluster map for a restarted coordinator.
 - `storage` gives access to shared folders and object stores.
 - `tensors` encodes safetensors files, and `tensor_files` reads those that a user may overwrite.
 - `rows` and `row_checksums` store sparse tables in a model file.
@@ -52,16 +53,19 @@ if TYPE_CHECKING:
         refuse_remains,
         run_location,
     )
+    from paramserver.checkpoint.saved_map import (
+        coordinator_directory,
+        keep_map_saved,
+        read_saved_map,
+        write_saved_map,
+    )
     from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
     from paramserver.checkpoint.storage.directory import Directory, LocalDirectory, open_directory
     from paramserver.checkpoint.storage.identity import (
-        add_cluster_id,
-        cluster_ids,
         find_storage,
         init_storage,
         open_storage,
-        remove_cluster_ids,
     )
     from paramserver.checkpoint.storage.urls import SCHEMES, ObjectUrl, parse_location
     from paramserver.checkpoint.tables.catalog import roll_back

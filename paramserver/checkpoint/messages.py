@@ -8,7 +8,7 @@ from pydantic import Field
 
 from paramserver.base import PeerId
 from paramserver.cluster import Member
-from paramserver.cluster.messages import Folder, RandomId, StoredTable
+from paramserver.cluster.messages import Folder, StoredTable
 from paramserver.rpc import Count, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft
 
@@ -208,13 +208,13 @@ class ListStoredTablesReply:
     Attributes:
         tables: The tables that can be restored.
         errors: A description of each table that cannot be read.
-        cluster_ids: The clusters that have used the storage under this ``cluster.name``.
+        saved_map: The storage's copy of the `ClusterMap`, serialized, if it has one.
         holders: The shards that held tables when they last wrote to the storage.
     """
 
     tables: list[StoredTable]
     errors: list[str]
-    cluster_ids: list[RandomId]
+    saved_map: dict[str, object] | None
     holders: list[Holder]
 
 

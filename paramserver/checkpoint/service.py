@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from paramserver.base import LEAVE_TIMEOUT, PeerId
 from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.saved_map import keep_map_saved, write_saved_map
 from paramserver.checkpoint.slices.loader import SliceLoader
 from paramserver.checkpoint.slices.relay import FileRelay
 from paramserver.checkpoint.slices.writer import SliceWriter
@@ -104,6 +106,9 @@ class CheckpointService:
                 if self._has_storage:
                     group.create_task(self._checkpointer.run())
                     group.create_task(self._record.run())
+                    storage = self._calls.storage
+                    write = partial(self._calls.run, write_saved_map, storage)
+                    group.create_task(keep_map_saved(self._view, write, storage.identity))
                     group.create_task(self._probe())
         finally:
             self._calls.close()

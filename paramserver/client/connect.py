@@ -19,7 +19,7 @@ from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.table import TableClient
 from paramserver.client.values import concatenate, split_value, unflatten
-from paramserver.cluster import ClusterMap, RemoteMap, TableEntry
+from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
     DEFAULT_ROW_SLICES,
@@ -292,7 +292,7 @@ class Client:
             await retry_until(self._maps, deadline, self._maps.refresh)
             entry = self._maps.view.map.tables.get(name)
             if entry is not None and entry.creation == creation:
-                await self._ask_leader(DropTable(name=name, attempt=entry.attempt), deadline)
+                await self._drop(name, deadline)
 
     async def drop_table(self, name: str) -> None:
         """Delete a table, with its weights, optimizer state and checkpoints, for all clients.
@@ -305,8 +305,13 @@ class Client:
             Rejected: The table belongs to a run in progress.
         """
         deadline = self._deadline()
-        entry = await self._find(name)
-        await self._ask_leader(DropTable(name=name, attempt=entry.attempt), deadline)
+        await self._find(name)
+        await self._drop(name, deadline)
+
+    async def _drop(self, name: str, deadline: float) -> None:
+        known = self._maps.view.map
+        message = DropTable(name, known.tables[name].attempt, last_change(known, name))
+        await self._ask_leader(message, deadline)
 
     async def cluster_map(self) -> ClusterMap:
         """Fetch the current cluster map: the tables, and the peers that hold their slices."""

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from paramserver.cluster.coordination.store.service import StoreService
     from paramserver.cluster.coordination.store.session import CoordinationStore
     from paramserver.cluster.failure_detector import FailureDetector, has_exited, is_gone
-    from paramserver.cluster.history import initial_map
+    from paramserver.cluster.history import initial_map, last_change
     from paramserver.cluster.joining import (
         WILDCARDS,
         advertised_host,

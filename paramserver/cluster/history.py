@@ -33,7 +33,7 @@ MAX_TIMELINES = 64
 A peer that has missed more timelines is treated like one of a diverged history, so it loses nothing.
 """
 REVISION_BYTES = 5
-MAX_LISTED = 3
+MAX_LISTED = 6
 
 
 def new_id() -> str:
@@ -41,14 +41,23 @@ def new_id() -> str:
     return secrets.token_hex(8)
 
 
-def initial_map(cluster_id: str | None = None) -> ClusterMap:
-    """Return an empty map without ancestors, for a new cluster or the restarted one ``cluster_id``.
+def initial_map(saved: ClusterMap | None = None) -> ClusterMap:
+    """Return an empty map without ancestors, for a new cluster or one that once had the map ``saved``.
+
+    A restarted cluster keeps its ID, and gives none of its runs an attempt that it may still have.
 
     The revision is random, like TCP's initial sequence number. Chain versions and the attempts of
     tables derive from it, so a shard never takes a request of another history for one of its own.
     """
     revision = (1 << 8 * REVISION_BYTES) + int(secrets.token_hex(REVISION_BYTES), 16)
-    return ClusterMap(cluster_id=cluster_id, timeline=new_id(), revision=revision)
+    saved = saved or ClusterMap()
+    ended = dict(saved.ended) | {name: run.attempt for name, run in saved.runs.items()}
+    return ClusterMap(
+        cluster_id=saved.cluster_id,
+        timeline=new_id(),
+        revision=revision,
+        ended=tuple(ended.items())[-MAX_ENDED_RUNS:],
+    )
 
 
 def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
@@ -70,9 +79,12 @@ def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
 
 
 def _ancestors(parents: list[ClusterMap], tables: dict[str, TableEntry]) -> dict[str, int]:
-    """Return the history of a map with these parents and tables, with the oldest timelines first."""
+    """Return the history of a map with these parents and tables, with the oldest timelines first.
+
+    If there are too many, those of the first parent are the last to be forgotten.
+    """
     history: dict[str, int] = {}
-    earlier = [version for parent in parents for version in parent.history.items()]
+    earlier = [version for parent in reversed(parents) for version in parent.history.items()]
     for timeline, revision in (
         *earlier,
         *(parent.version for parent in parents if parent.revision),
@@ -89,10 +101,28 @@ def last_change(cluster_map: ClusterMap, table: str) -> MapVersion:
 
 
 def _unseen(cluster_map: ClusterMap, other: ClusterMap) -> list[str]:
-    """Return the tables of ``cluster_map`` whose last change the map ``other`` has not seen."""
+    """Return the tables of ``cluster_map`` whose last change the map ``other`` has not seen.
+
+    The table of a run does not count if ``other`` has a later attempt, which has replaced it.
+    """
     return [
-        name for name in cluster_map.tables if not other.has_seen(last_change(cluster_map, name))
+        name
+        for name in cluster_map.tables
+        if not other.has_seen(last_change(cluster_map, name))
+        if (run := cluster_map.run_of(name)) is None or other.last_attempt(run.name) <= run.attempt
     ]
+
+
+def _held_tables(cluster_map: ClusterMap, me: PeerId) -> list[str]:
+    """Return the tables of which, or of whose run's scheduler, the peer ``me`` is a replica."""
+    owners = (c.owner for c in cluster_map.chains if any(one.id == me for one in c.all_members))
+    names = (name if kind == "table" else cluster_map.runs[name].tables[0] for kind, name in owners)
+    return sorted({*names})
+
+
+def is_related(one: ClusterMap, other: ClusterMap) -> bool:
+    """Return True if two maps have a common ancestor, unlike those from before and after a restart."""
+    return not {one.timeline, *one.history}.isdisjoint((other.timeline, *other.history))
 
 
 def conflicts(one: ClusterMap, other: ClusterMap) -> list[str]:
@@ -107,32 +137,45 @@ def is_foreign(held: ClusterMap, stored: ClusterMap) -> bool:
     return held.founded and stored.cluster_id not in (None, held.cluster_id)
 
 
-def needs_merge(held: ClusterMap, stored: ClusterMap) -> bool:
-    """Return True if a peer's map ``held`` has changes that can and must be added to ``stored``."""
+def needs_merge(held: ClusterMap, stored: ClusterMap, holder: PeerId | None = None) -> bool:
+    """Return True if the map ``held`` has changes that can and must be added to ``stored``.
+
+    A diverged map does not count if the peer that has it, its ``holder``, has no part in its tables and
+    runs. It may be from before an earlier restart, and the shards will bring the real one.
+    """
     if stored.has_seen(held.version) or is_foreign(held, stored) or conflicts(held, stored):
         return False
-    return held.founded or held.has_seen(stored.version)
+    matters = holder is None or bool(held.runs or _held_tables(held, holder))
+    return (held.founded and matters) or held.has_seen(stored.version)
 
 
-def refusal(held: ClusterMap, stored: ClusterMap, me: PeerId) -> str | None:
+def refusal(
+    held: ClusterMap, stored: ClusterMap, me: PeerId, *, name_taken: bool = False
+) -> str | None:
     """Return why the peer ``me``, which has the map ``held``, must stay out of ``stored``'s cluster.
 
-    The result is None if the peer may be a member. It then waits for the leader if its map
-    `needs_merge`, and otherwise follows ``stored``.
+    The result is None if the peer may register. It then waits for the leader if its map `needs_merge`,
+    and otherwise follows ``stored``. If another member has its name, as ``name_taken`` says, it would
+    exit instead, which it must not while its replicas matter.
     """
+    own = _held_tables(held, me)
+    has_unseen = not {*own}.isdisjoint(_unseen(held, stored)) and not stored.has_seen(held.version)
     if is_foreign(held, stored):
-        return (
+        reason = (
             f"it belongs to cluster {held.cluster_id}, and its coordinator to cluster "
             f"{stored.cluster_id}"
         )
-    if not (tables := conflicts(held, stored)):
+    elif has_unseen and (tables := conflicts(held, stored)):
+        reason = f"it and the cluster have diverged copies of table {_listed(tables)}"
+    elif name_taken and (has_unseen or _held_tables(stored, me)):
+        reason = "another peer has taken its name; it rejoins if you stop that one"
+    else:
         return None
-    unseen = _unseen(held, stored)
-    chains = [chain for name in unseen for chain in held.chains_of(name)]
-    chains += [held.scheduler_chain(n) for n, run in held.runs.items() if run.tables[0] in unseen]
-    if all(member.id != me for chain in chains for member in chain.all_members):
-        return None
-    return f"it and the cluster have diverged copies of table {join_first(tables, MAX_LISTED)}"
+    return f"{reason}; it holds slices of {_listed(own)}" if own else f"{reason}; it holds nothing"
+
+
+def _listed(tables: list[str]) -> str:
+    return join_first([f"{name:.40}" for name in tables], MAX_LISTED)
 
 
 def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> ClusterMap:

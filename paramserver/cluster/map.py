@@ -252,6 +252,7 @@ class RunEntry(FrozenModel):
         paused: True if the run gets no worker because its driver is gone.
         tenure: The `RunSpec.tenure` of the run's driver. A previous driver learns from this number that
             it was replaced.
+        driver: The name and incarnation of that driver.
         config_lost: True from when the coordinator lost the run's configuration until its driver
             has resubmitted it. Otherwise a missing configuration means that the run was withdrawn.
     """
@@ -267,6 +268,7 @@ class RunEntry(FrozenModel):
     starved: bool = False
     paused: bool = False
     tenure: Attempt = 0
+    driver: tuple[str, int] | None = None
     config_lost: bool = False
 
     @property
@@ -507,6 +509,8 @@ class ClusterMap(FrozenModel):
             chain=chain,
             chain_version=cluster_map.revision,
             task=spec.task,
+            tenure=spec.tenure,
+            driver=spec.driver,
         )
         queue = tuple(queued for queued in self.queue if queued.name != spec.name)
         return cluster_map.model_copy(

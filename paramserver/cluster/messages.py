@@ -228,11 +228,14 @@ class Probe(RequestMessage[ProbeReply]):
 class DropTable(RequestMessage[TablesChanged]):
     """Drop a table. Any peer forwards this request to the leader.
 
-    ``attempt`` must match the table's map entry, so a retry never drops a recreated table.
+    ``attempt`` must match the table's map entry, so a retry never drops a recreated table. A leader
+    that has not seen the map ``changed``, in which the table last changed, does not know whether the
+    table still exists, and replies with `NotReady`.
     """
 
     name: str
     attempt: int
+    changed: MapVersion = MapVersion()
 
 
 @message(137)

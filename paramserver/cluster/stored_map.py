@@ -41,10 +41,10 @@ class StoredMap:
             raise InvalidDocument(f"invalid cluster map: {result}")
         return result
 
-    def refusal(self, document: Document | None) -> str | None:
+    def refusal(self, document: Document | None, name_taken: bool = False) -> str | None:
         """Return why this peer must stay out of the cluster whose map is ``document``, if it must."""
         try:
-            return refusal(self._view.map, self.read(document), self._me)
+            return refusal(self._view.map, self.read(document), self._me, name_taken=name_taken)
         except InvalidDocument:
             return None
 
@@ -67,7 +67,7 @@ class StoredMap:
             self._report(f"{error}. No run can start. {advice}")
             return None
         self._view.invalid = False
-        self._view.lost = needs_merge(held, cluster_map)
+        self._view.lost = needs_merge(held, cluster_map, self._me)
         if not self._view.lost:
             self._report(None)
         elif document is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -19,7 +20,15 @@ from paramserver.base import (
     PeerId,
     root_cause,
 )
-from paramserver.checkpoint import CheckpointService, Directory, Restorer
+from paramserver.checkpoint import (
+    CheckpointService,
+    Directory,
+    Restorer,
+    coordinator_directory,
+    keep_map_saved,
+    read_saved_map,
+    write_saved_map,
+)
 from paramserver.cluster import (
     WILDCARDS,
     ClusterMap,
@@ -50,7 +59,7 @@ from paramserver.config import (
     join_address,
     read_status_tokens,
 )
-from paramserver.errors import NotReady, Unsupported
+from paramserver.errors import NotReady, StorageFailed, Unsupported
 from paramserver.monitor import (
     DialBackService,
     HealthMonitor,
@@ -63,7 +72,6 @@ from paramserver.monitor import (
 from paramserver.monitor.doctor.messages import BytesRequest, GetFingerprints
 from paramserver.peer.broken_links import follow_schedulers_maps, report_broken_links
 from paramserver.peer.drain import Drain
-from paramserver.peer.identity_file import IdentityFile
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.requests import RequestRouter
@@ -84,6 +92,8 @@ from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Applier, Reducer, Replicator, RowMemory, Shard, SliceStore
 from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
+
+log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 1.0
 """Seconds to wait for the server's connections to close."""
@@ -109,7 +119,7 @@ class Peer:
         open_page: Creates the status server; HTTP by default.
         storage: The cluster's durable storage, from
             `paramserver.checkpoint.storage.identity.open_storage`.
-        state: A folder of this machine in which an embedded coordinator remembers its cluster's ID.
+        state: A folder of this machine in which an embedded coordinator saves its cluster's ID and map.
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.
@@ -134,7 +144,7 @@ class Peer:
         state: Directory | None = None,
     ) -> None:
         self._state = state
-        self._identity_file: IdentityFile | None = None
+        self._own_state: Directory | None = None
         self.storage = storage
         self.config = config
         self.me = me
@@ -353,11 +363,21 @@ class Peer:
         self._status.coordinator = self._coordinator
         stack.push_async_callback(self._coordinator.close)
         if embedded is not None:
-            cluster_id = None
-            if self._state is not None and cluster.port:
-                self._identity_file = IdentityFile(self._state, cluster.name, self.address)
-                cluster_id = await self._identity_file.read()
-            await self._coordinator.records.create_map(initial_map(cluster_id).dump())
+            if (saved := await self._read_saved_map()) is not None:
+                await self._coordinator.records.put_saved_map(saved.dump())
+            await self._coordinator.records.create_map(initial_map(saved).dump())
+
+    async def _read_saved_map(self) -> ClusterMap | None:
+        """Return the map that an earlier coordinator has left in the storage or on this disk."""
+        cluster, copies = self.config.cluster, []
+        if self._state is not None and cluster.port:
+            self._own_state = coordinator_directory(self._state, cluster.name, self.address)
+        for directory in filter(None, (self.storage, self._own_state)):
+            try:
+                copies.append(await asyncio.to_thread(read_saved_map, directory))
+            except StorageFailed as error:
+                log.warning("cannot read the cluster's ID: %s", error)
+        return next(filter(None, copies), None)
 
     @property
     def _rejoin_grace(self) -> float:
@@ -380,8 +400,9 @@ class Peer:
         yield coordinator.run(candidate=self._candidate)
         yield self._follow_map(stored, group)
         yield self.health.run(coordinator)
-        if self._identity_file is not None:
-            yield self._identity_file.run(self.view)
+        if self._own_state is not None:
+            write = partial(write_saved_map, self._own_state)
+            yield keep_map_saved(self.view, lambda saved: asyncio.to_thread(write, saved))
         yield report_broken_links(coordinator, self._dials, self.config.cluster.failure_timeout)
         if self._candidate:
             yield from self._candidate_services(stored)

@@ -145,6 +145,10 @@ class RequestRouter:
         if self.leader is not None and self.leader.leads:
             if isinstance(message, DropTable):
                 assert self.restorer is not None
+                if not (await self.leader.read_view()).map.has_seen(message.changed):
+                    raise NotReady(
+                        f"the shards of table {name!r} have not rejoined the coordinator"
+                    )
                 await self.restorer.drop_checkpoints(name, message.attempt)
                 version = await self.leader.drop_table(name, message.attempt)
             else:

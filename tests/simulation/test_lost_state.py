@@ -5,16 +5,22 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import numpy as np
 import pytest
 
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.table import TableClient
 from paramserver.cluster.history import initial_map
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import RolledBack, TryAgain, UnknownTable, WrongCluster
+from paramserver.peer.peer import Peer
 from paramserver.peer.watchdog import watch_coordinator
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.durability import MemoryDirectory
+from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.lost_state import (
     OTHER_PORT,
@@ -29,9 +35,17 @@ from tests.harness.simulation.lost_state import (
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
 CI_SEEDS = 16
 LATE = 3 * RECOVERY_TIMEOUT
+RUN = RunSpec(
+    name="run",
+    table=TableSpec(size=256, optimizer=Optimizer(name="sgd", learning_rate=1.0)),
+    batch_size=16,
+    examples=64,
+    epochs=2,
+)
 Cuts = dict[Member, list[tuple[str, str]]]
 
 
@@ -119,6 +133,7 @@ def test_late_shards_keep_their_table(durable: bool, disk: bool) -> None:
         await reconnect(world, cuts)
         assert await world.read("t") == {2.0}
         assert world.map.cluster_id == cluster_id
+        await asyncio.sleep(SETTLE)
         assert not world.problems()
 
     play(script, LostStateScenario(durable=durable, disk=disk, replicas=2))
@@ -153,10 +168,8 @@ def test_late_last_replica_is_not_replaced_by_a_checkpoint() -> None:
 def test_second_coordinator_on_the_same_storage_does_not_fence_the_first() -> None:
     async def script(world: World, table: TableClient) -> None:
         await table.checkpoint()
-        second = World(world.fabric, LostStateScenario(shards=1), OTHER_PORT)
+        second = World(world.fabric, LostStateScenario(), OTHER_PORT)
         second.cluster.storage = world.cluster.storage
-        for member in second.cluster.members:
-            member.name = f"second-{member.name}"
         await second.start()
         await asyncio.sleep(LATE)
         assert not second.map.tables
@@ -189,6 +202,7 @@ def test_both_histories_keep_their_version_of_a_table(disk: bool, reason: str) -
         assert await world.read("t") == {5.0}
         assert await world.read("t", address_of(first)) == {2.0}
         problems = world.problems()["peer_refused"]
+        assert all("it holds slices of t;" in text for text in problems)
         assert [reason in text for text in problems] == [True, True]
         assert first.peer is not None
         assert first.peer.health.problems()[0]["message"] in problems
@@ -229,6 +243,166 @@ def test_replica_with_an_old_map_is_not_promoted_although_it_returns_first() -> 
         assert not world.problems()
 
     play(script, LostStateScenario())
+
+
+async def leave_behind(world: World, table: TableClient) -> list[tuple[str, str]]:
+    """Cut the first of two shards off until it is no replica, and push once more."""
+    cut = world.cut(world.shards[0].name, ["host", world.shards[1].name])
+    await asyncio.sleep(SETTLE)
+    await push(table)
+    return cut
+
+
+async def reboot_with_second_shard(world: World, cut: list[tuple[str, str]]) -> None:
+    """Restart the coordinator and the second shard, and let the first one return."""
+    for member in (world.shards[1], world.cluster.host):
+        member.crash(silently=False)
+    await asyncio.sleep(0.5)
+    await world.start_host()
+    world.shards[1].start()
+    world.heal(cut)
+    await asyncio.sleep(LATE)
+
+
+@pytest.mark.parametrize("durable", [True, False], ids=["storage", "disk"])
+def test_stale_replica_is_not_served_although_the_current_one_is_dead(durable: bool) -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cut = await leave_behind(world, table)
+        if durable:
+            await table.checkpoint()
+        await reboot_with_second_shard(world, cut)
+        if durable:
+            assert await world.read("t") == {2.0}
+        else:
+            assert "no live replica" in world.problems()["unavailable"][0]
+
+    play(script, LostStateScenario(durable=durable, disk=not durable))
+
+
+def test_stale_replica_does_not_hide_the_next_table_of_its_name() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cut, client = await leave_behind(world, table), world.connect("operator")
+        await client.drop_table("t")
+        await (await world.create(client, "t", 50.0)).checkpoint()
+        await reboot_with_second_shard(world, cut)
+        assert await world.read("t") == {50.0}
+
+    play(script, LostStateScenario(durable=True, disk=False))
+
+
+def test_current_replica_is_awaited_beyond_the_recovery_timeout() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        cut, (stale, current) = await leave_behind(world, table), world.shards
+        cuts = await restart_alone(world)
+        world.heal(pair for pair in (*cut, *cuts[stale]) if current.name not in pair)
+        await asyncio.sleep(LATE)
+        await reconnect(world, {**cuts, stale: cut})
+        assert await world.read("t") == {2.0}
+
+    play(script, LostStateScenario(durable=True))
+
+
+def test_idle_peer_from_before_an_earlier_restart_brings_no_table_back() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        spare = world.cluster.members[-1]
+        spare.shard = spare.candidate = False
+        spare.start()
+        await asyncio.sleep(1)
+        cut = world.cut(spare.name, ["host"])
+        await restart_all(world)
+        await reconnect(world, {spare: cut})
+        assert not world.map.tables
+
+    play(script, LostStateScenario())
+
+
+def test_shard_whose_name_was_taken_keeps_its_table() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        (old,), twin = world.shards, world.cluster.members[1]
+        twin.name = old.name
+        world.loop.freeze(old.process)
+        world.cluster.host.crash(silently=False)
+        await asyncio.sleep(0.5)
+        await world.start_host()
+        twin.start()
+        await asyncio.sleep(1)
+        world.loop.thaw(old.process)
+        await asyncio.sleep(LATE)
+        assert "taken its name" in world.problems()["peer_refused"][0]
+        await twin.leave()
+        await asyncio.sleep(SETTLE)
+        assert await world.read("t") == {1.0}
+
+    play(script, LostStateScenario(shards=1, durable=True))
+
+
+def test_table_is_dropped_although_its_shards_are_late() -> None:
+    async def script(world: World, table: TableClient) -> None:
+        client = world.connect("operator")
+        await client.tables()
+        cuts = await restart_alone(world)
+        await asyncio.sleep(5)
+        drop = world.run(client, client.drop_table("t"))
+        await asyncio.sleep(3)
+        await reconnect(world, cuts)
+        await drop
+        assert not world.map.tables
+
+    play(script, LostStateScenario())
+
+
+async def train(world: World, spec: RunSpec, directory: Path) -> RunOutcome:
+    """Run a new driver to its end."""
+    outcomes = []
+
+    async def drive(peer: Peer) -> None:
+        outcomes.append(await SimulatedRun(peer, spec, directory, 1000.0).run())
+
+    await asyncio.to_thread(directory.mkdir)
+    driver = Member(world.cluster, f"driver-{directory.name}", shard=False, worker=False)
+    assert await driver.run_once(drive) is None
+    return outcomes[0]
+
+
+def add_worker(world: World) -> Member:
+    worker = next(one for one in reversed(world.cluster.members) if not one.starts)
+    worker.shard, worker.worker = False, True
+    worker.start()
+    return worker
+
+
+def test_run_does_not_found_another_cluster_before_the_storage_is_read(tmp_path: Path) -> None:
+    async def script(world: World, table: TableClient) -> None:
+        await table.checkpoint()
+        await restart_all(world)
+        add_worker(world)
+        await train(world, RUN, tmp_path / "run")
+        assert await world.read("t") == {1.0}
+
+    play(script, LostStateScenario(durable=True, disk=False))
+
+
+@pytest.mark.parametrize(("disk", "new_shard"), [(False, False), (True, True)])
+def test_new_run_does_not_become_the_old_run_of_its_name(
+    disk: bool, new_shard: bool, tmp_path: Path
+) -> None:
+    async def script(world: World, table: TableClient) -> None:
+        worker, long = add_worker(world), RUN.model_copy(update={"epochs": 1000})
+        old = asyncio.create_task(train(world, long, tmp_path / "old"))
+        await asyncio.sleep(1)
+        await cancel_and_wait(old)
+        worker.crash(silently=False)
+        cuts = await restart_alone(world)
+        if not new_shard:
+            world.shards.pop().crash(silently=False)
+        add_worker(world)
+        new = asyncio.create_task(train(world, RUN, tmp_path / "new"))
+        await asyncio.sleep(3)
+        await reconnect(world, cuts)
+        check_final_state(await new, fault_free=False)
+        assert await world.read("t") == {1.0}
+
+    play(script, LostStateScenario(disk=disk))
 
 
 def test_table_that_was_dropped_in_a_shards_absence_does_not_come_back() -> None:

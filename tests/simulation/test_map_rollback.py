@@ -177,7 +177,10 @@ def test_new_leader_asks_the_members_before_its_first_write(
 def test_peers_agree_after_the_only_witness_returns(
     simulate: Simulate, meanwhile: str | None
 ) -> None:
-    """With a write in the meantime, two different maps have the same revision."""
+    """With a write in the meantime, two different maps have the same revision.
+
+    The witness's table is then given up, because none of its replicas has ever heard of it.
+    """
 
     async def scenario(rollback: Rollback) -> None:
         await rollback.create("old", "peer-0")
@@ -192,7 +195,7 @@ def test_peers_agree_after_the_only_witness_returns(
         if meanwhile is not None:
             await rollback.create(meanwhile, "peer-1")
         handlers[Probe] = answer
-        assert await rollback.agreed_tables() == {"old", "first", meanwhile or "first"}
+        assert await rollback.agreed_tables() == {"old", meanwhile or "first"}
 
     simulate(scenario)
 

@@ -18,9 +18,9 @@ from paramserver.checkpoint.messages import (
     StoredSlice,
     TransferStatus,
 )
+from paramserver.checkpoint.saved_map import read_saved_map
 from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, restore_slice
 from paramserver.checkpoint.slices.relay import FileRelay, RelayedFiles
-from paramserver.checkpoint.storage.identity import cluster_ids
 from paramserver.checkpoint.tables.catalog import list_tables, table_log, with_advice
 from paramserver.checkpoint.tables.holders import list_holders
 from paramserver.cluster import MapView, TableStorage
@@ -199,9 +199,10 @@ class SliceLoader:
         in_use = {e.storage.folder for e in self.view.map.tables.values() if e.storage is not None}
         run, storage = self.calls.run, self.calls.storage
         # The holders come first, because a shard saves its tables before it deletes its record.
-        holders, ids = await run(list_holders, storage), await run(cluster_ids, storage)
+        holders, saved = await run(list_holders, storage), await run(read_saved_map, storage)
         tables, errors = await run(list_tables, storage, in_use)
-        return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS], ids, holders))
+        document = saved.dump() if saved is not None else None
+        return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS], document, holders))
 
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:

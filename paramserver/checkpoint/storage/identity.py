@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import secrets
 from pathlib import Path
 
@@ -26,8 +25,6 @@ from paramserver.checkpoint.storage.directory import (
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.config import ClusterConfig, expand_path
 from paramserver.errors import ConfigurationError, NotReady, StorageFailed, UserError
-
-CLUSTER_IDS = "cluster-id"
 
 
 def init_storage(location: str | Path) -> tuple[Directory, bool]:
@@ -89,25 +86,6 @@ def find_storage(location: Path) -> Directory | None:
             if (is_url or os.path.isdir(root)) and (storage := _identify(open_directory(root))):
                 return storage.sub("/".join(path.relative_to(root).parts))
     return None
-
-
-def cluster_ids(directory: Directory) -> list[str]:
-    """Return the IDs of the clusters that keep their state in ``directory``; normally one or none."""
-    names = (key.removeprefix(f"{CLUSTER_IDS}/") for key in directory.list(CLUSTER_IDS))
-    return sorted(name for name in names if re.fullmatch("[0-9a-f]{16}", name))
-
-
-def add_cluster_id(directory: Directory, cluster_id: str) -> None:
-    """Record that a cluster keeps its state in ``directory``.
-
-    The ID is the name of an empty file, so it cannot be damaged, and fits on a full disk.
-    """
-    directory.create(f"{CLUSTER_IDS}/{cluster_id}", b"")
-
-
-def remove_cluster_ids(directory: Directory, *, keep: str) -> None:
-    """Forget all clusters but ``keep``."""
-    directory.delete([f"{CLUSTER_IDS}/{one}" for one in cluster_ids(directory) if one != keep])
 
 
 def _identify(base: Directory) -> Directory | None:

@@ -1,4 +1,4 @@
-"""Records in ``cluster.storage`` which cluster uses it, and which shards hold its tables in memory.
+"""Records in ``cluster.storage`` which shards hold the cluster's tables in memory.
 
 A coordinator that has lost its state finds the tables' checkpoints, but cannot tell from them whether
 the cluster has restarted, or whether its shards live on and have acknowledged newer pushes. A restore
@@ -27,7 +27,6 @@ from paramserver.base import HOLDER_RENEWAL_FRACTION, POLL_INTERVAL, PeerId
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.storage.directory import Directory
-from paramserver.checkpoint.storage.identity import add_cluster_id
 from paramserver.cluster import ClusterMap, MapView, Member
 from paramserver.errors import ParamserverError
 
@@ -105,10 +104,9 @@ class HolderRecord:
                         folders[member][entry.storage.folder] = None
         is_restored = cluster_map.restored == self.calls.storage.identity
         if own := next((member for member in folders if member.id == self.me), None):
-            if (
-                is_restored or folders[own] or self._written
-            ):  # or it may be another cluster's storage
-                await self._write(own, [*folders[own]], cluster_map.cluster_id)
+            # Without any of these, the storage may be another cluster's.
+            if is_restored or folders[own] or self._written:
+                await self._write(own, [*folders[own]])
         elif self._written is not None:
             await self._delete()
         # Once the map has all stored tables, it names every shard whose record still matters.
@@ -117,12 +115,10 @@ class HolderRecord:
             await self.calls.run(_delete_all_but, self.calls.storage, shards)
             self._others = shards
 
-    async def _write(self, me: Member, folders: list[str], cluster_id: str | None) -> None:
+    async def _write(self, me: Member, folders: list[str]) -> None:
         now, storage, last = asyncio.get_running_loop().time(), self.calls.storage, self._written
         if last is not None and last.folders == folders and now < self._renew_at:
             return
-        if last is None and cluster_id is not None:
-            await self.calls.run(add_cluster_id, storage, cluster_id)
         record = Holder(*me.id, me.address, folders, last.renewals + 1 if last else 0)
         await self.calls.run(storage.write, _key(self.me), json.dumps(record).encode())
         self._written = record

@@ -33,6 +33,7 @@ from paramserver.cluster import (
     MemberInfo,
     absent_chains,
     is_gone,
+    parse_map,
     restore_tables,
     storage_conflicts,
     storage_shards,
@@ -157,8 +158,12 @@ class Restorer:
         stored = await self.pool.request(
             shard.address, ListStoredTables(), timeout=self.config.recovery_timeout
         )
-        if stored.cluster_ids and before.cluster_id not in stored.cluster_ids:
-            await self.leader.update_map(lambda view: with_stored_id(view, stored.cluster_ids))
+        saved = parse_map(stored.saved_map) if stored.saved_map is not None else None
+        self.leader.consult_storage(saved)
+        if saved is not None and saved.cluster_id != before.cluster_id:
+            await self.leader.update_map(lambda view: with_stored_id(view, saved.cluster_id))
+        if before.recovering:
+            return
         # Before its first table, a cluster knows nothing of what the holders have, such as runs.
         missing = {table.folder for table in stored.tables if table.name not in before.tables}
         holders = [one for one in stored.holders if not before.founded or missing & {*one.folders}]
@@ -234,7 +239,11 @@ class Restorer:
         pushes that are in no checkpoint.
         """
         successor = self.coordinator.members.current.get(member.name)
-        if successor is not None and successor.id != member.id:
+        if (
+            successor is not None
+            and successor.id != member.id
+            and successor.address == member.address
+        ):
             return True
         if silent_for > self.config.recovery_timeout and self.coordinator.quiesced:
             return True

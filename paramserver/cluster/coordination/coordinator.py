@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 
 from paramserver.base import Notifier, root_cause
-from paramserver.cluster.coordination.documents import ABSENT, Document, Documents
+from paramserver.cluster.coordination.documents import ABSENT, Documents
 from paramserver.cluster.coordination.election import Election, LeaderInfo
-from paramserver.cluster.coordination.gate import SessionGate
+from paramserver.cluster.coordination.gate import Judge, SessionGate
 from paramserver.cluster.coordination.layout import Layout, ParentNodes
 from paramserver.cluster.coordination.members import MemberInfo, Members
 from paramserver.cluster.coordination.node_data import NodeReader
@@ -49,7 +49,7 @@ class Coordinator:
         self.documents = Documents(store, self._parents, reader)
         self.records = Records(self.documents, self._layout, self.election, reader)
         self.removals = Removals(self.members, self.election, self.changes)
-        self._gate = SessionGate(self._layout, self.documents, self.members)
+        self._gate = SessionGate(self._layout, self.documents, self.members, store.session)
 
     def __repr__(self) -> str:
         return f"<Coordinator of {self._layout.base} at {self._store.host}, {self.state}>"
@@ -82,7 +82,7 @@ class Coordinator:
         """Why this peer stays out of the coordinator's cluster, or None if it does not."""
         return self._gate.refusal
 
-    def refuse_sessions(self, judge: Callable[[Document | None], str | None]) -> None:
+    def refuse_sessions(self, judge: Judge) -> None:
         """Use a new session only while ``judge`` finds no reason against the coordinator's map."""
         self._gate.judge = judge
         self._store.set_gate(self._gate)

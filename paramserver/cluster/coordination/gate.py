@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -19,11 +18,12 @@ from paramserver.cluster.coordination.documents import Document, Documents
 from paramserver.cluster.coordination.layout import Layout
 from paramserver.cluster.coordination.members import Members
 from paramserver.cluster.coordination.node_data import encode
-from paramserver.cluster.coordination.store.interface import Create, StoreLink
+from paramserver.cluster.coordination.store.interface import Create, StoreLink, StoreSession
 from paramserver.cluster.coordination.store.messages import (
     Caller,
     CloseSession,
     GetNode,
+    GetNodeReply,
     Transact,
 )
 from paramserver.errors import (
@@ -34,7 +34,10 @@ from paramserver.errors import (
     Unavailable,
 )
 
-log = logging.getLogger(__name__)
+Judge = Callable[[Document | None, bool], str | None]
+"""Given the coordinator's map, and whether another member has this peer's name, returns why this peer
+must stay out of the cluster, or None.
+"""
 
 
 @dataclass(eq=False, repr=False)
@@ -45,14 +48,16 @@ class SessionGate:
         layout: The cluster's znode paths.
         documents: Decodes the map.
         members: Has this peer's registration.
-        judge: Returns why this peer must stay out of the cluster that has a given map, or None.
+        session: This peer's earlier sessions.
+        judge: Decides whether this peer is refused.
         refusal: The reason for which this peer is refused, or None.
     """
 
     layout: Layout
     documents: Documents
     members: Members
-    judge: Callable[[Document | None], str | None] = lambda _: None
+    session: StoreSession
+    judge: Judge = lambda *_: None
     refusal: str | None = None
 
     async def __call__(self, link: StoreLink, caller: Caller, timeout: float) -> None:
@@ -76,12 +81,18 @@ class SessionGate:
         raise Unavailable("the coordinator's cluster map has changed")
 
     async def _check(self, link: StoreLink, caller: Caller, timeout: float) -> str | None:
-        document = None
-        # An unreadable map is reported by those who follow it.
-        with contextlib.suppress(NoNode, Forbidden, AuthenticationFailed):
-            node = await link.request(GetNode(caller=caller, path=self.layout.map), timeout=timeout)
-            document = self.documents.decode(node.data, node.stat)
-        self.refusal = self.judge(document)
+        async def read(path: str) -> GetNodeReply | None:
+            # An unreadable znode is reported by those who follow it.
+            with contextlib.suppress(NoNode, Forbidden, AuthenticationFailed):
+                return await link.request(GetNode(caller=caller, path=path), timeout=timeout)
+            return None
+
+        own, node = self.members.own_info, await read(self.layout.map)
+        member = await read(self.layout.member(own.name)) if own is not None else None
+        owner = member.stat.owner if member is not None else 0
+        name_taken = owner not in (0, self.session.id, *self.session.past)
+        document = self.documents.decode(node.data, node.stat) if node is not None else None
+        self.refusal = self.judge(document, name_taken)
         return self.refusal
 
     async def _leave_notice(

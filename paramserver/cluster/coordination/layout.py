@@ -26,6 +26,7 @@ class Layout:
         self.configs = f"{self.base}/config"
         self.outcomes = f"{self.base}/outcomes"
         self.map = f"{self.base}/map"
+        self.saved_map = f"{self.base}/saved-map"
         self.health = f"{self.base}/health"
 
     def member(self, name: str) -> str:

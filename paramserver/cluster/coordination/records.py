@@ -153,6 +153,18 @@ class Records:
         """
         await self.documents.compare_and_set(self.layout.map, document, ABSENT)
 
+    async def put_saved_map(self, document: dict[str, object]) -> None:
+        """Show every later leader the map that the coordinator's predecessor has left on its disk.
+
+        Raises:
+            StoreError: See `Documents.put`.
+        """
+        await self.documents.put(self.layout.saved_map, document)
+
+    async def saved_map_document(self) -> Document | None:
+        """Return the document of `put_saved_map`, or None if there is none."""
+        return await self.documents.get(self.layout.saved_map)
+
     async def put_map(self, document: dict[str, object], version: int) -> int:
         """Compare-and-set the cluster map as the leader; return its new version.
 

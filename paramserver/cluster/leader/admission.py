@@ -237,6 +237,9 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
     }
     if (shortfall := describe_shortfall(peers)) is not None:
         return shortfall
+    has_storage = any(peer.storage for peer in view.present.values())
+    if has_storage and not (view.map.founded or view.map.restored):
+        return "the cluster to restore its state from cluster.storage"
     alone = view.map
     for run in view.map.runs:
         alone = alone.without_run(run)
@@ -319,7 +322,8 @@ def _with_shares(
         takes_all = tasks[run.task] == 1 and demands[name].maximum is None and not paused
         starved = not shares[name] and bool(demands[name].candidates)
         workers = None if takes_all else shares[name]
-        tenure = (spec or run).tenure
-        update = {"workers": workers, "starved": starved, "paused": paused, "tenure": tenure}
+        update: dict[str, object] = {"workers": workers, "starved": starved, "paused": paused}
+        if spec is not None and spec.tenure != run.tenure:
+            update |= {"tenure": spec.tenure, "driver": spec.driver}
         runs[name] = run.model_copy(update=update)
     return cluster_map.model_copy(update={"runs": runs})

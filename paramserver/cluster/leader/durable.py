@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 
 from paramserver.base import PeerId
@@ -133,21 +133,21 @@ def tables_to_restore(
     return {name: tables[0] for name, tables in found.items() if len(tables) == 1}, errors
 
 
-def with_stored_id(view: LeaderView, cluster_ids: Sequence[str]) -> ClusterMap:
-    """Return a map whose cluster is one of those that have used the storage.
+def with_stored_id(view: LeaderView, cluster_id: str | None) -> ClusterMap:
+    """Return a map with the ID ``cluster_id``, which the storage remembers.
 
     Raises:
         WrongCluster: This is another cluster, which has had tables of its own.
     """
-    if view.map.cluster_id in cluster_ids:
+    if view.map.cluster_id == cluster_id:
         return view.map
     if view.map.founded:
         raise WrongCluster(
-            f"cluster.storage belongs to cluster {cluster_ids[0]}, but this is cluster "
+            f"cluster.storage belongs to cluster {cluster_id}, but this is cluster "
             f"{view.map.cluster_id}: give each its own cluster.name or, if the other one is gone for "
-            "good, delete the folder cluster-id in the storage"
+            "good, delete its map.json in the storage"
         )
-    return view.map.revised(cluster_id=cluster_ids[0])
+    return view.map.revised(cluster_id=cluster_id)
 
 
 def restore_tables(

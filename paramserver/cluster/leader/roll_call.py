@@ -4,7 +4,8 @@ The first peer to return to a coordinator that has lost its state may have an ol
 slice has the chain [A, B]. A is cut off and removed, and B commits further updates alone. The
 coordinator restarts, and A happens to return first. If the leader now removed the missing B, it would
 serve A's stale weights. So it changes no chain until every replica in the recovered map has reported
-its own map, or is gone. Here B reports the later map, in which A is no replica.
+its own map, or is gone. Here B reports the later map, in which A is no replica. If B is gone, a saved
+copy of the map may show the same; see `paramserver.checkpoint.saved_map`.
 """
 
 from __future__ import annotations
@@ -34,11 +35,13 @@ class RollCall:
     def __init__(self, pool: ConnectionPool, timeout: float, clock: Clock) -> None:
         self._pool, self._timeout, self._clock = pool, timeout, clock
         self._awake = PauseAwareClock(clock(), MAX_POLL_GAP)
-        self._since: dict[PeerId, float] = {}
+        self._since: dict[PeerId | None, float] = {}  # None stands for the storage
         self._heard: set[PeerId] = set()
         self._logged: set[PeerId] = set()
 
-    async def is_over(self, cluster_map: ClusterMap, heard: Collection[PeerId]) -> bool:
+    async def is_over(
+        self, cluster_map: ClusterMap, heard: Collection[PeerId], *, awaits_storage: bool
+    ) -> bool:
         """Return True if the map is ``recovering``, and there is no replica left to wait for.
 
         A replica that is gone still counts for `REJOIN_GRACE` seconds. Its successors in a later map
@@ -47,10 +50,13 @@ class RollCall:
         Args:
             cluster_map: The leader's map.
             heard: The peers that are known to have no later map.
+            awaits_storage: True if the storage's copy of the map has not been read yet.
         """
         now = self._awake.read(self._clock())
         if not cluster_map.recovering:
             self._since, self._heard, self._logged = {}, set(), set()
+            return False
+        if awaits_storage and now - self._since.setdefault(None, now) < self._timeout:
             return False
         self._heard.update(heard)
         replicas = dict.fromkeys(one for chain in cluster_map.chains for one in chain.all_members)

@@ -34,7 +34,15 @@ from paramserver.cluster.coordination.layout import is_name
 from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.cluster.failure_detector import FailureDetector
-from paramserver.cluster.history import initial_map, merged, needs_merge, new_id, stamped
+from paramserver.cluster.history import (
+    initial_map,
+    is_related,
+    merged,
+    needs_merge,
+    new_id,
+    refusal,
+    stamped,
+)
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.durable import with_durable_table
 from paramserver.cluster.leader.failover import (
@@ -47,9 +55,9 @@ from paramserver.cluster.leader.partitions import hidden_from, with_cut_off_shar
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.roll_call import RollCall
 from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
-from paramserver.cluster.map import ClusterMap, Member, RunEntry, parse_map
+from paramserver.cluster.map import ClusterMap, Member, RunEntry, parse_map, read_map
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.messages import GetMap, MapVersion
+from paramserver.cluster.messages import GetMap, MapVersion, ProbeReply
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config import RunSpec, TableSpec, WorkerScope
@@ -113,7 +121,11 @@ class Leader:
         self._stored_term: Term | None = None  # in which that map was last read
         self._last_written: MapVersion | None = None
         self._probed_term: Term | None = None
+        self._probed_shards: set[PeerId] = set()
+        self._checked: set[PeerId] = set()  # the members whose own maps are known
         self._rejoin_deadline = self.clock() + self.rejoin_grace
+        self._storage_map: ClusterMap | None = None
+        self._has_consulted_storage = False  # since the map was last recovered
         self._roll_call = RollCall(self.pool, self.recovery_timeout, self.clock)
         self._changes = Notifier()
         self._specs = RunSpecs()
@@ -141,6 +153,12 @@ class Leader:
     def _host(self) -> str:
         own = self.coordinator.members.own_info
         return own.host if own is not None else ""
+
+    def consult_storage(self, saved: ClusterMap | None) -> None:
+        """Take the copy of the map that was just read from ``cluster.storage``, if it has one."""
+        self._storage_map, self._has_consulted_storage = saved, True
+        if self.view.map.recovering:
+            self.wake()
 
     def wake(self) -> None:
         """Make the leader examine the cluster again, as the members, runs or map may have changed."""
@@ -409,6 +427,10 @@ class Leader:
             )
             for info in self.coordinator.members.current.values()
         }
+        awaits_storage = not self._has_consulted_storage and any(
+            p.storage for p in present.values()
+        )
+        known = {member.id for member in current.members}
         view = LeaderView(
             present,
             current,
@@ -420,7 +442,10 @@ class Leader:
                 name: reason for name, reason in self._specs.invalid_runs.items() if is_name(name)
             },
             map_lost=map_lost,
-            map_confirmed=await self._roll_call.is_over(current, self._heard(current)),
+            unchecked=frozenset(self._members_by_id().keys() - self._checked - known),
+            map_confirmed=await self._roll_call.is_over(
+                current, self._heard(current), awaits_storage=awaits_storage
+            ),
             quiesced=self.coordinator.quiesced,
             removed=self.coordinator.removals.removed,
             suspects=self.coordinator.removals.suspects,
@@ -459,34 +484,72 @@ class Leader:
         to commit updates alone. ZooKeeper is then restored to revision 20. If the leader built on that
         map, it could make A the primary again and lose B's updates. Instead, it finds revision 21 in
         its own cache or in B's reply to a probe. A new leader therefore first waits for one round of
-        probes.
+        probes. If B has died too, it finds revision 21 in a saved copy of the map.
+
+        The leader also probes each shard that joins before it uses that shard. A run that has been
+        waiting for a shard would otherwise start just before the map of a returning one is merged.
 
         Raises:
             InvalidDocument: The stored map is invalid.
             Fenced: This peer is about to be refused by the stored map's cluster.
         """
-        detector, term = self.detector, self.coordinator.election.term
-        if term != self._probed_term:
-            await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
-            self._probed_term = term
+        term = await self._await_probes()
         # Before the read, so that a map which has been stored meanwhile does not look lost.
-        known, members = [self._last_stored, self.view.map], self._members_by_id()
-        reported = {r.map_version: members[p] for p, r in detector.replies.items() if p in members}
+        last, own, replies = self._last_stored, self.view.map, dict(self.detector.replies)
         document = await self.coordinator.records.map_document()
-        if (refusal := self.stored.refusal(document)) is not None:
-            raise Fenced(f"this peer cannot lead, because {refusal}")
+        if (reason := self.stored.refusal(document)) is not None:
+            raise Fenced(f"this peer cannot lead, because {reason}")
         current = stored = self.stored.read(document)
-        # A leader that has read the map in its current term has not missed any change since.
-        latest = known[0] if term == self._stored_term else None
-        if not needs_merge(self._last_stored, stored):
+        if needs_merge(last, stored):
+            # A leader that has read the map in its current term has not missed any change since.
+            current = merged(stored, last, is_latest=term == self._stored_term)
+        else:
             self._last_stored, self._stored_term = stored, term
-        ahead = [member for version, member in reported.items() if not stored.has_seen(version)]
-        known += await asyncio.gather(*map(self._fetch_map, ahead)) if ahead else ()
-        for held in known:
-            if needs_merge(held, current):
-                current = merged(current, held, is_latest=held is latest)
+        if needs_merge(own, current, self.detector.me):
+            current = merged(current, own)
+        current = await self._with_members_maps(current, replies)
+        for saved in await self._saved_maps() if current.recovering else ():
+            if is_related(saved, current) and needs_merge(saved, current):
+                current = merged(current, saved)
         version = document.version if document is not None else ABSENT
         return current if current.revision else initial_map(), current is not stored, version
+
+    async def _await_probes(self) -> Term | None:
+        """Wait for a new term's first round of probes, or for those of new shards; return the term."""
+        detector, term = self.detector, self.coordinator.election.term
+        shards = {peer for peer, info in self._members_by_id().items() if "shard" in info.roles}
+        if term != self._probed_term:
+            await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
+        elif new := shards - self._probed_shards - {detector.me}:
+            await detector.changes.until(lambda: new <= detector.replies.keys(), PROBE_INTERVAL)
+        self._probed_term, self._probed_shards = term, shards
+        return term
+
+    async def _with_members_maps(
+        self, current: ClusterMap, replies: Mapping[PeerId, ProbeReply]
+    ) -> ClusterMap:
+        """Merge the maps that members have reported in ``replies``, and record who is checked."""
+        members = self._members_by_id()
+        checked = {self.detector.me, *self._checked, *replies} & members.keys()
+        ahead = [
+            p for p, r in replies.items() if p in members and not current.has_seen(r.map_version)
+        ]
+        fetched = (
+            await asyncio.gather(*(self._fetch_map(members[p]) for p in ahead)) if ahead else []
+        )
+        for peer, held in zip(ahead, fetched, strict=True):
+            if not held.revision or refusal(held, current, peer) is not None:
+                checked.discard(peer)
+            elif needs_merge(held, current, peer):
+                current = merged(current, held)
+        self._checked = checked
+        return current
+
+    async def _saved_maps(self) -> list[ClusterMap]:
+        """Return the copies of the map from the coordinator's disk and from the storage."""
+        document = await self.coordinator.records.saved_map_document()
+        copies = document.parse(read_map) if document is not None else None, self._storage_map
+        return [copy for copy in copies if isinstance(copy, ClusterMap)]
 
     def _heard(self, cluster_map: ClusterMap) -> set[PeerId]:
         """Return the members that are known to have no map which ``cluster_map`` has not seen."""
@@ -560,6 +623,7 @@ class Leader:
         self._last_written = None
         await self.coordinator.records.put_map(cluster_map.dump(), version)
         if view.map_lost:
+            self._has_consulted_storage = False
             log.warning("the coordinator had lost the cluster map: recovered it from the peers")
         self._last_stored, self._last_written = cluster_map, cluster_map.version
         self.wake()

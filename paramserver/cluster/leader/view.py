@@ -52,6 +52,8 @@ class LeaderView:
         unreachable: Peers that the leader's failure detector cannot reach.
         unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
             yet.
+        unchecked: Peers that have not told this leader which map they have. They may hold tables that
+            ``map`` lacks.
         broken_links: Pairs of live peers between which replication has failed recently, or of which
             the first cannot connect to the second.
         cut_off: The shards that must give up their replicas because of a broken link; see
@@ -76,6 +78,7 @@ class LeaderView:
     awaited: frozenset[tuple[str, int]] = frozenset()
     unreachable: frozenset[PeerId] = frozenset()
     unconfirmed: frozenset[PeerId] = frozenset()
+    unchecked: frozenset[PeerId] = frozenset()
     broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
     cut_off: frozenset[PeerId] = frozenset()
     max_map_bytes: float = math.inf
@@ -117,7 +120,7 @@ class LeaderView:
 def available_shards(view: LeaderView) -> list[Member]:
     """Return the reachable shards that are neither draining nor cut off, sorted by name."""
     members = [p.member for p in view.present.values() if "shard" in p.roles and not p.leaving]
-    unusable = view.unreachable | view.cut_off
+    unusable = view.unreachable | view.cut_off | view.unchecked
     return sorted((m for m in members if m.id not in unusable), key=lambda member: member.name)
 
 

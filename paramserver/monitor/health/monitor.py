@@ -270,9 +270,8 @@ class HealthMonitor:
 
 def _refused(peer: MemberInfo, reason: str | None) -> Problem:
     text = (
-        f"peer {peer.name} at {peer.address} is refused, because {reason}; both keep their tables: "
-        "connect a client to that address to copy what you need, and then restart that peer, which "
-        "discards its copies"
+        f"peer {peer.name} at {peer.address} is refused, because {reason}; copy what you need with a "
+        "client that connects to that address, and then restart that peer, which discards what it holds"
     )
     return Problem(kind="peer_refused", message=text, peers=[peer.name])
 

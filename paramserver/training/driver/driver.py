@@ -381,12 +381,23 @@ class Driver:
         return max(one.last_attempt(name) for one in maps if isinstance(one, ClusterMap))
 
     def _check_tenure(self) -> None:
-        """Raise `LockLost` if another driver has taken the run over."""
+        """Check that the run in the cluster map is this driver's.
+
+        Raises:
+            LockLost: Another driver has taken the run over.
+            SlicesLost: Late shards have brought back an earlier run with this name and attempt.
+        """
         if self._commit is not None and self._commit.done():
             self._commit.result()
         spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
         if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)
+        is_same = run is not None and (run.attempt, run.tenure) == (spec.attempt, spec.tenure)
+        if run is not None and is_same and run.driver != spec.driver:
+            raise SlicesLost(
+                f"attempt {spec.attempt} of run {spec.name} is left over from before the "
+                "coordinator's restart"
+            )
 
     async def _follow(
         self, result: Result, saver: RunSaver, group: asyncio.TaskGroup

@@ -112,7 +112,7 @@ async def test_shard_keeps_its_table_while_the_coordinator_has_another_cluster(
             Client, [shard.address], cluster="local", secret=SECRET, timeout=30.0
         ) as client:
             table = await client.create_table("t", TWO)
-            other = initial_map(new_id()).revised(founded=True)
+            other = initial_map().revised(founded=True, cluster_id=new_id())
             await store.set(f"{BASE}/map", encode({"request": "", "value": other.dump()}), ANY)
             watcher = Peer(
                 running.host.config, new_identity("new"), SECRET, join=shard.join, candidate=False

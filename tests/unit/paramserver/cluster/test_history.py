@@ -45,7 +45,7 @@ def test_first_table_founds_the_cluster() -> None:
     assert not write(initial_map(), ClusterMap.revised).founded
     first = create(initial_map(), "t", A)
     assert (first.founded, first.cluster_id is None) == (True, False)
-    assert create(initial_map(first.cluster_id), "u", B).cluster_id == first.cluster_id
+    assert create(initial_map(first), "u", B).cluster_id == first.cluster_id
 
 
 @pytest.mark.parametrize("revision", [1, 1 << 50])
@@ -74,7 +74,7 @@ def test_merge_keeps_each_sides_creations_moves_and_drops() -> None:
 def test_run_is_merged_with_its_scheduler() -> None:
     run = RunSpec(name="r", table=SPEC, examples=10)
     held = write(initial_map(), lambda old: old.with_run(run, [A]))
-    stored = create(initial_map(held.cluster_id), "t", B)
+    stored = create(initial_map(held), "t", B)
     for both in (merged(stored, held), merged(held, stored)):
         assert (both.scheduler("r"), holders(both)) == (A, {run.table_name: {A}, "t": {B}})
 

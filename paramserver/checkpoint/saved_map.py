@@ -1,0 +1,78 @@
+"""A copy of the cluster map that outlives the coordinator: on its peer's disk, and in the storage.
+
+A restarted coordinator takes the cluster's ID from the copy, but not its tables: after an ordinary
+restart, their shards are gone. The tables matter only if a peer returns with a map. The copy then shows
+whether that map is out of date, even if all peers that knew better are dead. The file is written in the
+background, so it may itself lack the last change. The functions block.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from urllib.parse import quote
+
+from paramserver.base import POLL_INTERVAL
+from paramserver.checkpoint.storage.directory import Directory
+from paramserver.cluster import ClusterMap, MapView, last_change, read_map
+from paramserver.errors import InvalidDocument, ParamserverError
+
+log = logging.getLogger(__name__)
+
+FILE = "map.json"
+FORMAT = 1
+MAX_BYTES = 1 << 20
+
+
+def coordinator_directory(state: Directory, cluster: str, address: str) -> Directory:
+    """Return the folder of the coordinator at ``address``, in a ``state`` that machines may share."""
+    return state.sub(f"{cluster}/{quote(address.replace(':', '-'), safe='')}")
+
+
+def read_saved_map(directory: Directory) -> ClusterMap | None:
+    """Return the copy in ``directory``, or None if there is none that this release can read.
+
+    Raises:
+        StorageFailed: The directory cannot be read.
+    """
+    if (content := directory.read(FILE, MAX_BYTES)) is None:
+        return None
+    try:
+        document = json.loads(content)
+        if document["format"] == FORMAT:
+            return read_map(document["map"])
+    except (ValueError, KeyError, TypeError, RecursionError, InvalidDocument) as error:
+        log.debug("%s/%s is damaged: %s", directory.location, FILE, error)
+    return None
+
+
+def write_saved_map(directory: Directory, cluster_map: ClusterMap) -> None:
+    """Replace the copy in ``directory``. Raises `StorageFailed` if that fails."""
+    directory.write(FILE, json.dumps({"format": FORMAT, "map": cluster_map.dump()}).encode())
+
+
+async def keep_map_saved(
+    view: MapView, write: Callable[[ClusterMap], Awaitable[None]], identity: str | None = None
+) -> None:
+    """Call ``write`` whenever a table is created, dropped or moved, until canceled.
+
+    Args:
+        view: The cluster map.
+        write: Saves a map. It is called again if it raises `ParamserverError`.
+        identity: If set, only maps that have all tables of the storage with this ID are saved.
+    """
+    cluster_map, saved, failing = view.map, None, False
+    while True:
+        await view.changes.until(lambda: view.map is not cluster_map, POLL_INTERVAL)  # noqa: B023
+        cluster_map = view.map
+        state = {name: last_change(cluster_map, name) for name in cluster_map.tables}
+        is_settled = cluster_map.founded and not cluster_map.recovering
+        if state == saved or not is_settled or identity not in (None, cluster_map.restored):
+            continue
+        try:
+            await write(cluster_map)
+            saved, failing = state, False
+        except ParamserverError as error:
+            level, failing = logging.DEBUG if failing else logging.WARNING, True
+            log.log(level, "cannot save the cluster's ID and map for a restart: %s", error)
