@@ -152,7 +152,7 @@ def needs_merge(held: ClusterMap, stored: ClusterMap, holder: PeerId | None = No
 def refusal(
     held: ClusterMap, stored: ClusterMap, me: PeerId, *, name_taken: bool = False
 ) -> str | None:
-    """Return why the peer ``me``, which has the map ``held``, must stay out of ``stored``'s cluster.
+    """Return why the peer ``me`` with the map ``held`` must stay out, and what its operator can do.
 
     The result is None if the peer may register. It then waits for the leader if its map `needs_merge`,
     and otherwise follows ``stored``. If another member has its name, as ``name_taken`` says, it would
@@ -163,15 +163,19 @@ def refusal(
     if is_foreign(held, stored):
         reason = (
             f"it belongs to cluster {held.cluster_id}, and its coordinator to cluster "
-            f"{stored.cluster_id}"
+            f"{stored.cluster_id}; it returns to its own once its coordinator's address leads there"
         )
     elif has_unseen and (tables := conflicts(held, stored)):
-        reason = f"it and the cluster have diverged copies of table {_listed(tables)}"
+        reason = (
+            f"it and the cluster have diverged copies of table {_listed(tables)}; it rejoins with its "
+            "copy if you drop the cluster's, so pull that first if you need it"
+        )
     elif name_taken and (has_unseen or _held_tables(stored, me)):
         reason = "another peer has taken its name; it rejoins if you stop that one"
     else:
         return None
-    return f"{reason}; it holds slices of {_listed(own)}" if own else f"{reason}; it holds nothing"
+    loss = f"discards its slices of {_listed(own)}" if own else "loses nothing"
+    return f"{reason}; a restart of that peer {loss}"
 
 
 def _listed(tables: list[str]) -> str:

@@ -164,7 +164,9 @@ class RequestRouter:
         if self.coordinator is None:
             raise NotReady(f"peer {self.me.name} has not joined its coordinator yet")
         if (refusal := self.coordinator.refusal) is not None:
-            raise NotReady(f"peer {self.me.name} cannot create or drop tables, because {refusal}")
+            raise NotReady(
+                f"peer {self.me.name} cannot create or drop tables: it is refused, because {refusal}"
+            )
         leader = self.coordinator.leader()
         forwarded = request.connection.remote.role == "peer"
         if leader is None or leader.name == self.me.name or forwarded:

@@ -76,10 +76,7 @@ async def watch_coordinator(peer: Peer) -> None:
             finished = all(state is None or state["phase"] == "finished" for state in states)
             if finished and (was_finished or not peer.view.map.runs):
                 if (refusal := peer.coordinator.refusal) is not None:
-                    raise TryAgain(
-                        f"this peer is refused at {peer.join}, because {refusal}: restart it to join "
-                        "that cluster"
-                    )
+                    raise TryAgain(f"this peer is refused at {peer.join}, because {refusal}")
                 raise TryAgain(
                     f"the coordinator at {peer.join} was unreachable for {timeout:g} s and no run "
                     "is active: restart the peer that hosts it, then this peer"

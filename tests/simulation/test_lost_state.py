@@ -202,7 +202,7 @@ def test_both_histories_keep_their_version_of_a_table(disk: bool, reason: str) -
         assert await world.read("t") == {5.0}
         assert await world.read("t", address_of(first)) == {2.0}
         problems = world.problems()["peer_refused"]
-        assert all("it holds slices of t;" in text for text in problems)
+        assert all(text.endswith("discards its slices of t") for text in problems)
         assert [reason in text for text in problems] == [True, True]
         assert first.peer is not None
         assert first.peer.health.problems()[0]["message"] in problems
@@ -216,17 +216,34 @@ def test_both_histories_keep_their_version_of_a_table(disk: bool, reason: str) -
     play(script, LostStateScenario(disk=disk))
 
 
-def test_refused_shards_return_once_the_other_version_is_dropped() -> None:
+@pytest.mark.parametrize("durable", [True, False])
+def test_refused_shards_return_once_the_other_version_is_dropped(durable: bool) -> None:
     async def script(world: World, table: TableClient) -> None:
-        cuts, client = await restart_alone(world), world.connect("new client")
+        client, old = world.connect("new client"), [*world.shards]
+        if durable:
+            await table.checkpoint()
+        await push(table)
+        await world.create(world.connect("client"), "u", 3.0)
+        for member in old:
+            world.loop.freeze(member.process)
+        cuts = await restart_alone(world)
+        await asyncio.sleep(LATE)
         await world.create(client, "t", 5.0)
+        for member in old:
+            world.loop.thaw(member.process)
         await reconnect(world, cuts)
-        await client.drop_table("t")
+        assert "slices of t, u" in world.problems()["peer_refused"][0]
+        for name in await client.tables():
+            await client.drop_table(name)
         await asyncio.sleep(SETTLE)
-        assert await world.read("t") == {1.0}
-        assert not world.problems()
+        assert (await world.read("t"), await world.read("u")) == ({2.0}, {3.0})
+        if durable:
+            await table.checkpoint()
+            await asyncio.sleep(SETTLE)
+            await restart_all(world)
+            assert await world.read("t") == {2.0}
 
-    play(script, LostStateScenario())
+    play(script, LostStateScenario(durable=durable))
 
 
 def test_replica_with_an_old_map_is_not_promoted_although_it_returns_first() -> None:

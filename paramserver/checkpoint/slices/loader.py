@@ -196,7 +196,9 @@ class SliceLoader:
 
     @handles(ListStoredTables)
     async def _list(self, request: Request[ListStoredTables]) -> Response:
-        in_use = {e.storage.folder for e in self.view.map.tables.values() if e.storage is not None}
+        # A table in a map that was just merged lives on, even if a diverged copy of it was dropped.
+        entries = self.view.map.tables.values() if self.view.map.restored else ()
+        in_use = {entry.storage.folder for entry in entries if entry.storage is not None}
         run, storage = self.calls.run, self.calls.storage
         # The holders come first, because a shard saves its tables before it deletes its record.
         holders, saved = await run(list_holders, storage), await run(read_saved_map, storage)

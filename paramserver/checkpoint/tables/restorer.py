@@ -163,6 +163,7 @@ class Restorer:
         if saved is not None and saved.cluster_id != before.cluster_id:
             await self.leader.update_map(lambda view: with_stored_id(view, saved.cluster_id))
         if before.recovering:
+            self._say([])
             return
         # Before its first table, a cluster knows nothing of what the holders have, such as runs.
         missing = {table.folder for table in stored.tables if table.name not in before.tables}
@@ -259,7 +260,7 @@ class Restorer:
 
 def _waiting_for(shard: Member) -> str:
     return (
-        f"nothing that shard {shard.name} at {shard.address} had is restored, because it may still "
-        "hold newer pushes; let it reach the coordinator, with the same secret, or stop it with "
-        "SIGTERM, which saves them; a shard that is silent for cluster.recovery_timeout is given up"
+        f"the restore waits for shard {shard.name} at {shard.address}, because it may still hold newer "
+        "pushes; let it reach the coordinator, with the same secret; SIGTERM saves its tables only if "
+        "all their replicas are alive; a shard that is silent for cluster.recovery_timeout is given up"
     )

@@ -269,10 +269,7 @@ class HealthMonitor:
 
 
 def _refused(peer: MemberInfo, reason: str | None) -> Problem:
-    text = (
-        f"peer {peer.name} at {peer.address} is refused, because {reason}; copy what you need with a "
-        "client that connects to that address, and then restart that peer, which discards what it holds"
-    )
+    text = f"peer {peer.name} at {peer.address} is refused, because {reason}"
     return Problem(kind="peer_refused", message=text, peers=[peer.name])
 
 

@@ -79,7 +79,7 @@ def test_secret_that_is_replaced_peer_by_peer_loses_no_push(tmp_path: Path) -> N
             table.checkpoint()
             stop(first, signal.SIGTERM)
             second = site.coordinator(f"--secret-file={new}")
-            second.wait_until(lambda: f"{site.shard_address} had is restored" in second.stderr)
+            second.wait_until(lambda: f"{site.shard_address}, because it may" in second.stderr)
             table.push(-9 * ONES)
         stop(shard, signal.SIGTERM)
         with paramserver.connect_sync(site.address, secret_file=new, timeout=60) as client:

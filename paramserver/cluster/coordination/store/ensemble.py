@@ -93,9 +93,9 @@ class EnsembleDialer:
         since = record.refused.values()
         all_rejected = len(since) == len(self.address.hosts)
         if record.zxid and all_rejected and now - max(since) > 2 * self.session_timeout:
-            log.error(
-                "ZooKeeper %s lost acknowledged transactions: if the ensemble was rebuilt, "
-                "increase cluster.generation on every peer",
+            log.warning(
+                "ZooKeeper %s lost acknowledged transactions: keep the peers running, so that they "
+                "restore the cluster map",
                 self.address,
             )
             record.zxid = 0
