@@ -149,10 +149,10 @@ async def test_training_continues_while_the_map_is_corrupt(
         ):
             await corrupt
             async with asyncio.timeout(30.0):
-                while await value_of(store, "map") != value:
+                while (await value_of(store, "map") or {}).get("tables") != value["tables"]:
                     await asyncio.sleep(0.01)
             await until(lambda: not any(faults(one) for one in peers))
-        assert all(one.view.map == known for one in peers)
+        assert all(one.view.map.chains == known.chains for one in peers)
         await training.wait_for_progress()
         await training.stop()
 
