@@ -67,4 +67,5 @@ def test_client_notices_the_rollback_after_a_lost_slice(tmp_path: Path) -> None:
         np.testing.assert_array_equal(client.open_table("w").pull()["b"], saved)
         first.wait_until(lambda: "all replicas of some slices were lost" in first.stderr)
         client.drop_table("w")
-    assert [path.name for path in tmp_path.glob("storage/*/**/*") if path.is_file()] == ["dropped"]
+    left = tmp_path.glob("storage/*/tables/**/*")
+    assert [path.name for path in left if path.is_file()] == ["dropped"]

@@ -44,7 +44,8 @@ def test_worker_that_cannot_reach_a_shard_loses_its_assignments(
         assert cluster.host.peer is not None
         scheduler = cluster.host.peer.view.map.chains_of_run("r")[0].members[0].name
         shard = next(member.name for member in cluster.members if member.name != scheduler)
-        cluster.fabric.silent |= {(shard, "peer-3"), ("peer-3", shard)}
+        # Without the coordinator it cannot report the broken link, which would move the slices.
+        cluster.fabric.silent |= {(shard, "peer-3"), ("peer-3", shard), ("peer-3", "host")}
         return await finish(cluster, driver, training)
 
     machines = [SHARD, SHARD, WORKER, WORKER]
