@@ -288,7 +288,10 @@ class _Clients:
             if stored is not None and not self._sparse and (count := file.updates):
                 tensors, weight = decode(stored), self._weights[count]
                 found = tensors["weights"][0], abs(tensors["state.0"][0])
-                if not np.allclose(found, (weight, weight - self._weights[count - 1]), 0, 0.001):
+                # An update that is due to zero the momentum has done so even if it was refused.
+                is_zeroed = count % RESET_EVERY == 0 and not found[1]
+                momentum = 0.0 if is_zeroed else weight - self._weights[count - 1]
+                if not np.allclose(found, (weight, momentum), 0, 0.001):
                     violations.append(f"{key} has weight and momentum {found} at update {count}")
 
     async def create(self) -> None:
