@@ -28,6 +28,6 @@ def test_a_run_in_a_bucket_fails_over_and_is_deleted(tmp_path: Path, zookeeper: 
         assert cluster.state(name).host != first.host
         cluster.storage.write(neighbor := f"detached/outputs/{name}-2/part", b"")
         cluster.command("other", "runs", "delete", name, "--yes")
-        kept, tenure = sorted(cluster.storage.list(""))
+        kept, tenure = sorted(cluster.storage.list("detached"))
         assert (kept, tenure.rpartition("/")[0]) == (neighbor, f"detached/tenures/{name}")
         assert sha256(tmp_path / "other" / result["model_file"]) == cluster.undisturbed()

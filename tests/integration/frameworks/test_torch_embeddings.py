@@ -131,7 +131,7 @@ def test_training_matches_pytorch(name: str) -> None:
     assert (model(x) - reference(x)).abs().max() < 1e-5
 
 
-def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(tmp_path: Path) -> None:
+def test_validation_stores_no_rows_and_the_result_is_saved_and_loaded(tmp_path: Path) -> None:
     model, loader = on_rows(SGD), words()
     x = loader.dataset[:40][0].index_fill(1, torch.tensor([0, 2]), WORDS - 1)
     fit(model, loader)
@@ -156,7 +156,7 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_mapped(tmp_path: 
     loaded.load_state_dict(torch.load(saved, mmap=True))
     assert is_mapped(loaded.pair.rows()[1], saved)
     assert load_model(best, file) == []
-    assert is_mapped(best.pair.rows()[1], file)
+    assert not is_mapped(best.pair.rows()[1], file), "the user may overwrite the file"
     for other in (loaded, best, copy.deepcopy(model)):
         assert torch.equal(other(x), expected)
 
