@@ -81,6 +81,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # Capturing is suspended here, so this duplicates the real stderr.
     config.stash[STDERR] = os.dup(2)
     os.environ[SESSION_VARIABLE] = f"{os.getpid()}-{secrets.token_hex(8)}"
+    # A DataLoader's worker must not finalize the garbage of earlier tests, whose threads it lacks.
+    os.register_at_fork(after_in_child=gc.freeze)
     # The tests already use every core, and idle BLAS threads spin. xdist's workers inherit this.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Disable kernel autotuning in the processes that the tests start.
