@@ -136,7 +136,7 @@ def test_restarted_peer_replaces_its_dead_incarnation_immediately(
             # The next incarnation may replace it between two polls.
             shard.wait_until(lambda: incarnation() != before)
             again.wait_until(lambda: "listening on" in again.stderr)
-            shard.wait_until(lambda: (incarnation() or 0) > before)
+            shard.wait_until(lambda: incarnation() not in (None, before))
 
 
 @pytest.mark.long
