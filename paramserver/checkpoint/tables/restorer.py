@@ -225,7 +225,7 @@ class Restorer:
         return {member.id for member in self.coordinator.members.current.values()}
 
     async def _gone(self, shards: Iterable[Member], holders: Iterable[Holder]) -> set[Member]:
-        """Return those of ``shards`` that are gone for good. A renewed record is a sign of life."""
+        """Return those of ``shards`` that are gone for good. A renewed record is a heartbeat."""
         now, registered = self._awake.read(self._now()), self._registered()
         renewals = {holder.member: holder.renewals for holder in holders}
         keys = [(shard, renewals.get(shard)) for shard in shards if shard.id not in registered]
