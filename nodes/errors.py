@@ -4,6 +4,7 @@ UserError                 exit code 2
 ├── DataError             a data file is missing, malformed or incompatible
 │   └── EmptySplit        the data has too few rows for a validation split
 ├── ModelError            a model is invalid, or does not match its data
+├── NotAdmitted           a worker that joins a script's run does not compute what the others do
 └── InvalidPoint          the values that a search chose for a trial give no valid recipe
 """
 
@@ -24,6 +25,13 @@ class ModelError(UserError):
     """A model is invalid, does not match its data, or its file is corrupt.
 
     The message names the recipe key or the file.
+    """
+
+
+class NotAdmitted(UserError):
+    """A worker that has joined a script's run does not compute what the older workers compute.
+
+    Only that worker leaves, and the run goes on. The message names what differs, and the remedy.
     """
 
 

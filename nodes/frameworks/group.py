@@ -13,10 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from nodes.frameworks.description import Description
 from paramserver.base import Floats, Span
+from paramserver.errors import TryAgain
+from paramserver.scheduler.messages import Place as Place
 from paramserver.training import StepSummary as StepSummary
 from paramserver.training import Total as Total
 
@@ -63,7 +65,18 @@ class Group(Protocol):
 
     @property
     def is_main(self) -> bool:
-        """True in one worker. The value changes only during a call of another method."""
+        """True in at most one worker. The value changes only during a call of another method."""
+
+    @property
+    def name(self) -> str:
+        """This worker's key in `Total.workers`."""
+
+    @property
+    def members(self) -> Sequence[str]:
+        """One string for each incarnation of a worker, the oldest first.
+
+        It is the same in all workers between two boundaries, even if one of them fails meanwhile.
+        """
 
     @property
     def microbatches(self) -> int:
@@ -95,12 +108,29 @@ class Group(Protocol):
     def arrive(self) -> None:
         """Report that this worker has reached the boundary of the file that `join` returned."""
 
-    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+    def confirm(self) -> None:
+        """Report that this worker has taken a step, and agrees with the others. It may be repeated.
+
+        Until then, a worker that has started from another worker's state is a *newcomer*: its failure
+        does not fail the run, and nobody gets its state.
+        """
+
+    def require_main_setup(self) -> None:
+        """Report that the script has read `is_main` in its set-up. It may be repeated.
+
+        From now on, the main worker's successor is a process that starts the script as the main worker.
+        """
+
+    def roll_back(self, reason: str) -> NoReturn:
+        """End the attempt, so that the run returns to its last checkpoint. All workers call this."""
+
+    def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """Mark a place at which the script's state is complete, such as the start of a step.
 
         All workers pass the same boundaries. Here the group admits workers, changes their shares, and
-        calls ``save`` in the main worker if a joining worker or a checkpoint needs the state.
-        ``checkpoint`` asks for a checkpoint now, because a loop has ended.
+        calls ``save`` in one worker if a joining worker or a checkpoint needs the state.
+        ``checkpoint`` asks for a checkpoint now, because a loop has ended. A boundary whose ``place``
+        is "epoch_start" only admits workers: no checkpoint is saved there, and nobody stops or leaves.
 
         Raises:
             SystemExit: This worker is leaving, or the run has stopped.
@@ -141,6 +171,8 @@ class LocalGroup:
     """The `Group` of a script that has no other workers. Nothing is saved or reported."""
 
     is_main, microbatches, initial_microbatches = True, 1, 1
+    name = "this process"
+    members: Sequence[str] = (name,)
     merged: Sequence[int] = ()
     settings: Any = None
 
@@ -154,10 +186,14 @@ class LocalGroup:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)
 
+    def roll_back(self, reason: str) -> NoReturn:
+        """Raise `TryAgain`, because there is no checkpoint to return to."""
+        raise TryAgain(reason)
+
     def _ignore(self, *arguments: Any, **options: Any) -> None:
         pass
 
-    join = arrive = boundary = at_exit = _ignore
+    join = arrive = confirm = require_main_setup = boundary = at_exit = _ignore
     report_step = report_epoch = report_metrics = report_length = _ignore
 
 
@@ -174,4 +210,4 @@ class _LocalCollective:
         self._arrays[index] = array
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        self._next = Total(self._arrays, parts, {"this process": self._note})
+        self._next = Total(self._arrays, parts, {LocalGroup.name: self._note})

@@ -309,6 +309,10 @@ MAX_RECORDS = 512
 Metric = Annotated[float, Field(ge=-1e200, le=1e200)]
 Activity = Literal["script", "computing", "waiting", "ending"]
 """What a script is doing: its own code, a microbatch, or waiting in a collective or at its end."""
+Place = Literal["prepare", "epoch_start", "step", "loop_end"]
+"""Where a script's boundary is: at its first ``prepare``, before an epoch's opening code, between two
+steps, or after the last step of a loop.
+"""
 Outcome = Literal["done", "stopped", "left", "lost"]
 """How a script's worker ends. With "lost", it asks for another attempt from the last checkpoint."""
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from nodes.frameworks.group import LocalGroup, SaveState
+from nodes.frameworks.group import LocalGroup, Place, SaveState
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.settings import load_script_config
 from tests.harness.gate import Gate
@@ -101,7 +101,9 @@ class SavingGroup(LocalGroup):
     def join(self, description: object) -> Path | None:
         return self._start
 
-    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+    def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
+        if place == "epoch_start":  # no checkpoint is saved there
+            return
         self._boundaries += 1
         if self._directory is not None and self._boundaries % self._every == 0:
             self.saved.append(self._directory / f"boundary-{self._boundaries}")

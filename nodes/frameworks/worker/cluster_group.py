@@ -17,10 +17,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import SaveState
+from nodes.frameworks.group import Place, SaveState
 from nodes.frameworks.messages import SETUP
 from paramserver.base import Floats, Span
 from paramserver.config import Keys, RowBlock, Rows
@@ -71,6 +71,16 @@ class ClusterGroup:
         return self._replica.is_main
 
     @property
+    def name(self) -> str:
+        """See `Group.name`."""
+        return self._replica.me.name
+
+    @property
+    def members(self) -> Sequence[str]:
+        """See `Group.members`."""
+        return [f"{peer.name}#{peer.incarnation}" for peer in self._replica.members]
+
+    @property
     def microbatches(self) -> int:
         """See `Group.microbatches`."""
         return self._replica.microbatches
@@ -110,9 +120,22 @@ class ClusterGroup:
             self._start.unlink(missing_ok=True)
             self._start, self._output.step = None, self._worker.files.fetched_step
 
-    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+    def confirm(self) -> None:
+        """See `Group.confirm`."""
+
+    def require_main_setup(self) -> None:
+        """See `Group.require_main_setup`."""
+
+    def roll_back(self, reason: str) -> NoReturn:
+        """See `Group.roll_back`."""
+        self._call(partial(self._replica.roll_back, reason))
+        raise AssertionError("the attempt has not ended")
+
+    def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """See `Group.boundary`."""
         self.arrive()
+        if place == "epoch_start":
+            return
         if self._call(partial(self._replica.boundary, checkpoint=checkpoint)):
             self._publish(save)
 

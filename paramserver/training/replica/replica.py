@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.base import Floats, aligned
+from paramserver.base import Floats, PeerId, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import Outcome, ReplicaPlan, ScriptRecord
@@ -81,6 +81,16 @@ class ScriptReplica:
     def is_main(self) -> bool:
         """True in one worker. The value changes only while the script awaits a coroutine."""
         return self._session.acts_as_main
+
+    @property
+    def me(self) -> PeerId:
+        """This worker's identity in the run."""
+        return self._session.me
+
+    @property
+    def members(self) -> Sequence[PeerId]:
+        """The workers of the adopted plan. They are the same in all workers between two boundaries."""
+        return self._plan.members
 
     @property
     def microbatches(self) -> int:
@@ -181,6 +191,10 @@ class ScriptReplica:
         # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
         is_complete = any(result.workers.values())
         await self._ask_to_save(_Purpose(outcome="done" if is_complete else "lost"))
+
+    async def roll_back(self, reason: str) -> None:
+        """End the attempt, so that the run returns to its last checkpoint. This always raises."""
+        await self._say_goodbye("lost")
 
     async def saved(self, file: Path) -> None:
         """Publish the state that `boundary` or `end` has asked for.

@@ -12,7 +12,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from nodes.frameworks.group import LocalGroup, SaveState, Total
+from nodes.frameworks.group import LocalGroup, Place, SaveState, Total
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import load_script_config
 from paramserver.base.spans import Span
@@ -75,7 +75,9 @@ class Worker(LocalGroup):
     def join(self, description: object) -> Path | None:
         return self.cluster.start
 
-    def boundary(self, save: SaveState, *, checkpoint: bool = False) -> None:
+    def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
+        if place == "epoch_start":  # no checkpoint is saved there
+            return
         if self.is_main:
             self.cluster.saved.append(self.cluster.directory / str(len(self.cluster.saved)))
             save(self.cluster.saved[-1])
