@@ -5,6 +5,7 @@ microbatches differs between the workers. When that loop ends, each of them has 
 gradient and metrics, so the rest of the script runs as it would in one process.
 
 - `run` has `Run`, the base class of the objects that ``prepare`` returns. Start reading there.
+- `base` has the part of `Run` that concerns a single step, and the methods that a framework provides.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `drift` checks that the workers still have the same state.
@@ -12,8 +13,8 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `variables` refuses code that reads one worker's results as if they were the step's.
 """
 
+from nodes.frameworks.loop.base import ModelTensors
 from nodes.frameworks.loop.batch import Batch
-from nodes.frameworks.loop.rounds import ModelTensors
 from nodes.frameworks.loop.run import Run, check_sizes
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 

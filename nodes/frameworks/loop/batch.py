@@ -17,10 +17,12 @@ from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
+from nodes.frameworks.loop.base import RunBase
+from nodes.frameworks.loop.rounds import LocalRounds
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
 from nodes.frameworks.loop.variables import MicrobatchLoop
 from nodes.frameworks.state import decode, encode
@@ -28,9 +30,6 @@ from nodes.frameworks.state.source import Flow
 from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.engine.magnitude import is_finite
-
-if TYPE_CHECKING:
-    from nodes.frameworks.loop.run import Run
 
 log = logging.getLogger(__name__)
 
@@ -70,12 +69,20 @@ class Batch:
         outputs: After a loop, what each of the step's microbatches has passed to ``run.output``.
     """
 
-    def __init__(self, run: Run, examples: StepExamples, *, compares_content: bool) -> None:
+    def __init__(
+        self,
+        run: RunBase,
+        examples: StepExamples,
+        rounds: LocalRounds | None,
+        *,
+        compares_content: bool,
+    ) -> None:
         self.size = examples.count
         self.sizes: Sequence[int] = getattr(examples, "counts", [self.size])
         self.outputs: list[Any] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
+        self._rounds = rounds
         self._is_strict = False
         self._step, self._generators = run.step, run._generators
         self._metrics: dict[str, float] | None = None
@@ -120,12 +127,12 @@ class Batch:
                 script that reaches its optimizer only through a microbatch's forward pass.
         """
         run, self._metrics, self._has_yielded = self._run, None, False
-        run._begin_microbatches(self)
+        run._begin_microbatches(self._step)
         yield from run._rehearse(self, place)
         # What earlier steps have shown about this loop. All workers know the same.
         known = run._phase["places"].setdefault(place, {"calls": 0, "unit": 1.0, "probed": False})
         self._spans = run._spans(self.sizes)
-        parts, gradients, rounds = len(self._spans), run._gradients(), run._rounds
+        parts, gradients, rounds = len(self._spans), run._gradients(), self._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
         whole = (
@@ -152,7 +159,7 @@ class Batch:
         if known["calls"] >= 0:
             known["calls"] = max(known["calls"], *(record.calls for record in records))
         known["probed"] |= not self._script.is_local
-        run._end_microbatches(self, total)
+        run._end_microbatches(self.size, self._metrics, total)
         if rounds:
             self._metrics = rounds.end_microbatches(
                 place, self._examples, examples, self._metrics, probes=self._compares_content
@@ -171,7 +178,7 @@ class Batch:
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
         stream = f"{len(script.progress.phases)} {place} {run._passes}"
         for _ in range(MAX_TRIES):
-            if run._rounds:
+            if self._rounds:
                 collective = LocalGroup().begin(label, len(own), gradients.sizes)
             else:
                 compared = self._examples if self._compares_content else None
@@ -260,7 +267,7 @@ class Batch:
         All workers must call this method, before the loop. Each of them loads only its own share.
         """
         run, spans = self._run, self._run._spans(self.sizes)
-        group = LocalGroup() if run._rounds else self._script.group
+        group = LocalGroup() if self._rounds else self._script.group
         collective = group.begin(f"the count of step {self._step}", len(spans), ())
         while not isinstance(work := _next(collective), Total):
             pieces = [

@@ -16,7 +16,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import xxhash
@@ -24,6 +24,7 @@ from numpy.linalg import norm
 
 from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
+from nodes.frameworks.loop.base import ModelTensors, RunBase
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Floats
@@ -31,14 +32,8 @@ from paramserver.config import Optimizer
 from paramserver.errors import ParamserverError, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
-if TYPE_CHECKING:
-    from nodes.frameworks.loop.run import Run
-
 log = logging.getLogger(__name__)
 
-TensorRole = Literal["trained", "averaged", "buffer"]
-"""Only a trained parameter gets the outer optimizer. A buffer is never compressed."""
-ModelTensors = dict[str, tuple[Any, TensorRole]]
 _Sums = dict[str, tuple[float, float]]
 
 SAME_PATH = "in DiLoCo, leave a loop only on batch.loss or batch.metrics, which all workers share"
@@ -99,7 +94,7 @@ class LocalRounds:
         outer: The outer optimizer.
     """
 
-    def __init__(self, run: Run, settings: Any) -> None:
+    def __init__(self, run: RunBase, settings: Any) -> None:
         self._run, self._script, self._length = run, run._script, settings.train.local_steps
         self.outer = OuterOptimizer(settings.diloco.build_optimizer())
         self._error: BaseException | None = None

@@ -5,46 +5,40 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-import math
 import sys
 import time
 import weakref
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
-
-import xxhash
 
 from nodes.frameworks.data import (
     AccumulatingSource,
     BatchSource,
     Part,
-    Predict,
     Probe,
     StepExamples,
-    open_source,
     split_batch,
 )
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import StepSummary, Total
+from nodes.frameworks.group import Total
+from nodes.frameworks.loop.base import RunBase
 from nodes.frameworks.loop.batch import Batch
 from nodes.frameworks.loop.drift import is_due
-from nodes.frameworks.loop.rounds import LocalRounds, ModelTensors
-from nodes.frameworks.loop.script import END, Loop, script_of
-from nodes.frameworks.loop.sums import Gradients, Microbatch, add_metrics, means_of
-from nodes.frameworks.loop.variables import MicrobatchLoop, refuse_iterators, variables_of_opening
+from nodes.frameworks.loop.rounds import LocalRounds
+from nodes.frameworks.loop.script import END, Loop
+from nodes.frameworks.loop.sums import add_metrics, means_of
+from nodes.frameworks.loop.variables import refuse_iterators, variables_of_opening
 from nodes.frameworks.state import (
     Framework,
     advance_counters,
     decode,
     encode,
-    is_generator,
     isolate_branch,
 )
-from paramserver.base import Span, to_scalar
+from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +100,7 @@ class IsMain:
         return repr(self._run._script.is_main)
 
 
-class Run(ABC):
+class Run(RunBase):
     """The object through which a script takes part in its run. A framework's ``prepare`` creates it.
 
     Args:
@@ -133,30 +127,18 @@ class Run(ABC):
         seed: int,
         max_microbatch_size: int | None = None,
     ) -> None:
-        self._script = script = script_of(framework)
-        self._description, self._max_examples = description, max_microbatch_size
-        self._min_examples = 1 + description.uses_batch_statistics
-        self._splits_batches = True  # an adapter may need each batch as one microbatch
-        self._microbatch: Microbatch | None = None
-        self._open_batch: Batch | None = None
-        self._summary: StepSummary | None = None
-        self._in_step, self._passes, self._warned = False, 0, False
+        super().__init__(framework, objects, description, max_microbatch_size)
+        script = self._script
+        self._warned = False
         self.state, self.is_main, self.epoch = script.state.variables, IsMain(self), 0
         script.check_state = weakref.WeakMethod(self._check_finite)
         self._rounds: LocalRounds | None = None
-        if script.settings is not None and script.settings.mode == "diloco":
+        if self._takes_local_steps:
             self._tensors()  # which refuses what DiLoCo cannot train
             self._rounds = LocalRounds(self, script.settings)
             objects = [*objects, self._rounds.outer]
         self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
-        self._epochs_left = self._accumulate = 1
-        self._loops: dict[tuple[str, int], MicrobatchLoop] = {}
-        self._generators = [one for one in objects if is_generator(one)]
-
-    @property
-    def step(self) -> int:
-        """The index of the current step, counted from 0 since ``prepare``."""
-        return int(self._phase["step"])
+        self._epochs_left = 1
 
     # The script's loops
 
@@ -200,29 +182,8 @@ class Run(ABC):
         """
         if not self._in_step:
             raise UserError("call run.split() in a loop such as `for step in run.steps(1000):`")
-        return Batch(self, split_batch(batch, self._script.framework), compares_content=True)
-
-    def log(self, **metrics: Any) -> None:
-        """Report scalar metrics to the progress output, the status page and the trackers.
-
-        In the loop over microbatches, pass means over the microbatch. `Batch.metrics` then has their
-        means over the step. Elsewhere in a step, the values count for that step. Outside a step, they
-        count as the results of a validation.
-        """
-        if self._microbatch is not None and "loss" in metrics:
-            raise UserError('run.log(): the run reports "loss" itself; choose another name')
-        if self._microbatch is not None:
-            self._microbatch.metrics |= metrics
-            return
-        values = {name: float(value) for name, value in metrics.items()}
-        if self._summary is not None:
-            self._summary = self._summary._replace(metrics={**self._summary.metrics, **values})
-        else:
-            self._script.group.report_metrics(values)
-
-    def output(self, value: Any) -> None:
-        """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions."""
-        self._current_microbatch("run.output()").output = value
+        examples = split_batch(batch, self._script.framework)
+        return Batch(self, examples, self._rounds, compares_content=True)
 
     def evaluate(self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
         """Share a validation among the workers. All of them must call this method.
@@ -312,7 +273,7 @@ class Run(ABC):
                 try:
                     yield from self._take_steps(loop, loop.source, until)
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
-                    if self._rounds and self._open_batch is None and loop in script.loops:
+                    if self._rounds and not self._in_microbatches and loop in script.loops:
                         self._rounds.synchronize_quietly()
                     if len(loop.position) == 1 and loop in script.loops:
                         self._end_epoch()
@@ -351,7 +312,7 @@ class Run(ABC):
                 yield (
                     drawn
                     if isinstance(drawn, int)
-                    else Batch(self, drawn, compares_content=compares)
+                    else Batch(self, drawn, self._rounds, compares_content=compares)
                 )
             finally:
                 self._end_step()
@@ -402,9 +363,9 @@ class Run(ABC):
     def _end_step(self) -> None:
         progress, summary = self._script.progress, self._summary
         self._in_step, self._summary = False, None
-        if self._open_batch is None:
+        if not self._in_microbatches:
             self._phase["step"] += 1
-        if summary is not None and self._open_batch is None:
+        if summary is not None and not self._in_microbatches:
             progress.steps += 1
             add_metrics(progress.epoch_sums, dict(summary.metrics), summary.examples)
             self._script.group.report_step(
@@ -425,92 +386,12 @@ class Run(ABC):
             self._script.group.report_epoch(progress.epochs, means_of(progress.epoch_sums))
             progress.epoch_sums = {}
 
-    def _require_whole_step(self, what: str) -> None:
-        if self._open_batch is not None:
-            raise UserError(
-                f"{what} cannot begin before the loop over the microbatches has ended, since the other "
-                "workers need their gradients: do not nest it there, and use `break` only after it"
-            )
-
-    # What a `Batch` needs
-
-    @property
-    def _steps_alone(self) -> bool:
-        """True if a step needs no other worker, so that its gradients can stay on the device."""
-        return self._script.is_local or self._rounds is not None
-
-    def _seed(self, *keys: object) -> int:
-        return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
-
-    def _spans(self, counts: Sequence[int]) -> list[Span]:
-        """Return the parts of a step whose batches have these sizes. A short one has fewer.
-
-        A part is a microbatch, or all of one worker's microbatches; see `Group.merged`.
-        """
-        group, examples = self._script.group, sum(counts)
-        wanted = self._description.microbatches or group.microbatches
-        if self._splits_batches and sum(group.merged) == wanted <= examples // self._min_examples:
-            edges = (examples * end // wanted for end in itertools.accumulate([0, *group.merged]))
-            return [Span(*pair) for pair in itertools.pairwise(edges)]
-        return self._split(counts, wanted)
-
-    def _split(self, counts: Sequence[int], microbatches: int) -> list[Span]:
-        spans, start = list[Span](), 0
-        for count in counts:
-            parts = min(-(-microbatches // self._accumulate), count // self._min_examples)
-            spans += Span(start, start + count).split(max(parts, 1) if self._splits_batches else 1)
-            start += count
-        return spans
-
-    def _pieces(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
-        """Return the examples of a part, in pieces that lie in one batch each and fit in memory."""
-        group, pieces = self._script.group, list[Span]()
-        limit = self._max_examples or max(len(span), 1)
-        if group.merged:
-            limit = min(limit, max(1, *map(len, self._split(counts, group.initial_microbatches))))
-        cuts = [end for end in itertools.accumulate(counts) if span.start < end < span.stop]
-        for start, stop in itertools.pairwise([span.start, *dict.fromkeys(cuts), span.stop]):
-            count = min(-(-(stop - start) // limit), (stop - start) // self._min_examples)
-            pieces += Span(start, stop).split(max(count, 1))
-        return [Part(one.start, one.stop, self._seed(step, one.start)) for one in pieces]
-
-    def _current_microbatch(self, what: str) -> Microbatch:
-        if self._microbatch is None:
-            raise UserError(
-                f"call {what} in the loop over a step's microbatches: `for x in batch:`"
-            )
-        return self._microbatch
-
-    def _begin_microbatches(self, batch: Batch) -> None:
-        self._require_whole_step("a loop over a batch")
-        if not self._in_step or batch._step != self.step:
-            raise UserError("iterate over a batch during its own step, not afterward or in advance")
-        self._open_batch = batch
+    # Comparing the workers in a step
 
     def _note(self, examples: StepExamples | None) -> tuple[int, Any, bool]:
         """Return what `_compare` needs from this worker. It includes the ``examples``, if given."""
         probe = examples and tuple(examples.probe(self._seed("probe")))
         return self._script.generators.checksum(), probe, self._script.wants_to_share
-
-    def _end_microbatches(self, batch: Batch, total: Total) -> None:
-        script, metrics = self._script, dict(batch.metrics)
-        self._open_batch, self._passes = None, self._passes + 1
-        if self._summary is None:
-            self._summary = StepSummary(script.progress.steps, batch.size, metrics, self._rate())
-        else:
-            metrics[f"loss_{self._passes}"] = metrics.pop("loss")
-            self.log(**metrics)
-        if not math.isfinite(batch.metrics["loss"]):
-            self._check_finite()
-        if len(set(total.workers.values())) > 1:
-            self._compare({k: decode(v, script.framework) for k, v in total.workers.items()})
-
-    def _check_finite(self) -> None:
-        for name in self._diverged():
-            raise ParamserverError(
-                f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
-                "learning rate, or pass weight= if a microbatch can have nothing to average"
-            )
 
     def _compare(self, notes: dict[str, Any]) -> None:
         script, (main, (generators, probe, shares)) = self._script, next(iter(notes.items()))
@@ -531,48 +412,6 @@ class Run(ABC):
                     f"{others[0]} had drawn other random numbers than {main} by step {self.step}, so "
                     "the result is not reproducible; all workers go on with those of the main worker"
                 )
-
-    # What a framework provides
-
-    @abstractmethod
-    def _gradients(self) -> Gradients:
-        """Return the object that collects the gradients in the next loop over microbatches."""
-
-    def _rehearse(self, batch: Batch, place: str) -> Iterator[Any]:
-        """Yield the microbatches of any `Batch.probe` that `_gradients` needs first."""
-        return iter(())
-
-    def _is_combined(self, value: Any) -> bool:
-        """Return True for an object whose changes in the microbatches `_gradients` deals with."""
-        return False
-
-    def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
-        return open_source(data, self._script.framework, self._script.generators, predict)
-
-    @abstractmethod
-    def _tensors(self) -> ModelTensors:
-        """Return the parameters and buffers that DiLoCo synchronizes, in a fixed order."""
-
-    @abstractmethod
-    def _assign(self, name: str, tensor: Any, values: Any) -> None:
-        """Give one of the `_tensors` the values of a NumPy array."""
-
-    def _optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:
-        """Yield the name and value of each tensor that an optimizer may keep for one of `_tensors`."""
-        return ()
-
-    def _evaluating(self) -> contextlib.AbstractContextManager[object]:
-        return contextlib.nullcontext()
-
-    def _scalar(self, value: float) -> Any:
-        return value
-
-    def _rate(self) -> float | None:
-        return None
-
-    def _diverged(self) -> Iterator[str]:
-        """Yield the names of the trained parameters that contain NaN or infinity."""
-        return iter(())
 
 
 class _Numbers:

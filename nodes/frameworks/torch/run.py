@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
 from nodes.frameworks.group import Total
-from nodes.frameworks.loop import Batch, ModelTensors, Run, check_sizes
+from nodes.frameworks.loop import ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import is_generator
 from nodes.frameworks.state.trees import is_user_defined
@@ -207,15 +207,15 @@ class TorchRun(Run):
         if factor and not microbatch.is_probe:
             self._collecting.backward(loss * factor, options)
 
-    def _begin_microbatches(self, batch: Batch) -> None:
-        super()._begin_microbatches(batch)
+    def _begin_microbatches(self, step: int) -> None:
+        super()._begin_microbatches(step)
         self._watched = self._watch()
         for name, module in self._modules.items() if not self.step else ():
             if isinstance(module, torch.nn.RNNBase | torch.nn.MultiheadAttention):
                 hook = partial(_refuse_split_sequences, name, self)
                 self._hooks.enter_context(module.register_forward_pre_hook(hook))
 
-    def _end_microbatches(self, batch: Batch, total: Total) -> None:
+    def _end_microbatches(self, size: int, means: Mapping[str, float], total: Total) -> None:
         self._hooks.close()
         for name, new in self._watch().items():
             old = self._watched.get(name, 0 if type(new) is int else new)
@@ -229,7 +229,7 @@ class TorchRun(Run):
                     f"each microbatch changes {name}, but a worker computes any number of them: change "
                     "it once per step, outside the loop over the batch, training_step and forward"
                 )
-        super()._end_microbatches(batch, total)
+        super()._end_microbatches(size, means, total)
 
     def _watch(self) -> dict[str, Any]:
         """Return the integers of the script's own modules, and samples of the untrained parameters.

@@ -1,0 +1,230 @@
+"""`RunBase`, the part of a run that concerns a single step, and what a framework must provide."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import xxhash
+
+from nodes.frameworks.data import (
+    BatchSource,
+    Part,
+    Predict,
+    StepExamples,
+    open_source,
+)
+from nodes.frameworks.description import Description
+from nodes.frameworks.group import StepSummary, Total
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.loop.variables import MicrobatchLoop
+from nodes.frameworks.state import (
+    Framework,
+    decode,
+    is_generator,
+)
+from paramserver.base import Span
+from paramserver.errors import ParamserverError, UserError
+
+TensorRole = Literal["trained", "averaged", "buffer"]
+"""Only a trained parameter gets the outer optimizer. A buffer is never compressed."""
+ModelTensors = dict[str, tuple[Any, TensorRole]]
+
+
+class RunBase(ABC):
+    """Divides a step into microbatches, and takes what the script reports about them.
+
+    `Batch` and `LocalRounds` build on this class. Its subclass `Run` adds the script's loops, and
+    describes the arguments.
+    """
+
+    _phase: dict[str, Any]
+    """What is saved about this call of ``prepare``; see `Script.prepare`."""
+
+    def __init__(
+        self,
+        framework: Framework,
+        objects: Sequence[object],
+        description: Description,
+        max_microbatch_size: int | None,
+    ) -> None:
+        self._script = script_of(framework)
+        settings = self._script.settings
+        self._takes_local_steps = settings is not None and settings.mode == "diloco"
+        self._description = description
+        self._max_examples = max_microbatch_size
+        self._min_examples = 1 + description.uses_batch_statistics
+        self._splits_batches = True  # an adapter may need each batch as one microbatch
+        self._accumulate = 1
+        self._microbatch: Microbatch | None = None
+        self._summary: StepSummary | None = None
+        self._in_step = False
+        self._in_microbatches = False
+        self._passes = 0  # the loops over microbatches that have ended in this step
+        self._loops: dict[tuple[str, int], MicrobatchLoop] = {}
+        self._generators = [one for one in objects if is_generator(one)]
+
+    @property
+    def step(self) -> int:
+        """The index of the current step, counted from 0 since ``prepare``."""
+        return int(self._phase["step"])
+
+    def log(self, **metrics: Any) -> None:
+        """Report scalar metrics to the progress output, the status page and the trackers.
+
+        In the loop over microbatches, pass means over the microbatch. `Batch.metrics` then has their
+        means over the step. Elsewhere in a step, the values count for that step. Outside a step, they
+        count as the results of a validation.
+        """
+        if self._microbatch is not None and "loss" in metrics:
+            raise UserError('run.log(): the run reports "loss" itself; choose another name')
+        if self._microbatch is not None:
+            self._micromeans |= metrics
+            return
+        values = {name: float(value) for name, value in metrics.items()}
+        if self._summary is not None:
+            self._summary = self._summary._replace(metrics={**self._summary.metrics, **values})
+        else:
+            self._script.group.report_metrics(values)
+
+    def output(self, value: Any) -> None:
+        """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions."""
+        self._current_microbatch("run.output()").output = value
+
+    def _require_whole_step(self, what: str) -> None:
+        if self._in_microbatches:
+            raise UserError(
+                f"{what} cannot begin before the loop over the microbatches has ended, since the other "
+                "workers need their gradients: do not nest it there, and use `break` only after it"
+            )
+
+    # What a `Batch` needs
+
+    @property
+    def _steps_alone(self) -> bool:
+        """True if a step needs no other worker, so that its gradients can stay on the device."""
+        return self._script.is_local or self._takes_local_steps
+
+    def _seed(self, *keys: object) -> int:
+        return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
+
+    def _spans(self, counts: Sequence[int]) -> list[Span]:
+        """Return the parts of a step whose batches have these sizes. A short one has fewer.
+
+        A part is a microbatch, or all of one worker's microbatches; see `Group.merged`.
+        """
+        group, examples = self._script.group, sum(counts)
+        wanted = self._description.microbatches or group.microbatches
+        if self._splits_batches and sum(group.merged) == wanted <= examples // self._min_examples:
+            edges = (examples * end // wanted for end in itertools.accumulate([0, *group.merged]))
+            return [Span(*pair) for pair in itertools.pairwise(edges)]
+        return self._split(counts, wanted)
+
+    def _split(self, counts: Sequence[int], microbatches: int) -> list[Span]:
+        spans, start = list[Span](), 0
+        for count in counts:
+            parts = min(-(-microbatches // self._accumulate), count // self._min_examples)
+            spans += Span(start, start + count).split(max(parts, 1) if self._splits_batches else 1)
+            start += count
+        return spans
+
+    def _pieces(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
+        """Return the examples of a part, in pieces that lie in one batch each and fit in memory."""
+        group, pieces = self._script.group, list[Span]()
+        limit = self._max_examples or max(len(span), 1)
+        if group.merged:
+            limit = min(limit, max(1, *map(len, self._split(counts, group.initial_microbatches))))
+        cuts = [end for end in itertools.accumulate(counts) if span.start < end < span.stop]
+        for start, stop in itertools.pairwise([span.start, *dict.fromkeys(cuts), span.stop]):
+            count = min(-(-(stop - start) // limit), (stop - start) // self._min_examples)
+            pieces += Span(start, stop).split(max(count, 1))
+        return [Part(one.start, one.stop, self._seed(step, one.start)) for one in pieces]
+
+    def _current_microbatch(self, what: str) -> Microbatch:
+        if self._microbatch is None:
+            raise UserError(
+                f"call {what} in the loop over a step's microbatches: `for x in batch:`"
+            )
+        return self._microbatch
+
+    def _begin_microbatches(self, step: int) -> None:
+        self._require_whole_step("a loop over a batch")
+        if not self._in_step or step != self.step:
+            raise UserError("iterate over a batch during its own step, not afterward or in advance")
+        self._in_microbatches = True
+
+    def _end_microbatches(self, size: int, means: Mapping[str, float], total: Total) -> None:
+        script, metrics = self._script, dict(means)
+        self._in_microbatches = False
+        self._passes += 1
+        if self._summary is None:
+            self._summary = StepSummary(script.progress.steps, size, metrics, self._rate())
+        else:
+            metrics[f"loss_{self._passes}"] = metrics.pop("loss")
+            self.log(**metrics)
+        if not math.isfinite(means["loss"]):
+            self._check_finite()
+        if len(set(total.workers.values())) > 1:
+            self._compare({k: decode(v, script.framework) for k, v in total.workers.items()})
+
+    def _check_finite(self) -> None:
+        for name in self._diverged():
+            raise ParamserverError(
+                f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
+                "learning rate, or pass weight= if a microbatch can have nothing to average"
+            )
+
+    @abstractmethod
+    def _note(self, examples: StepExamples | None) -> Any:
+        """Return what `_compare` needs from this worker. It includes the ``examples``, if given."""
+
+    @abstractmethod
+    def _compare(self, notes: dict[str, Any]) -> None:
+        """Deal with a difference between the workers' results of `_note`."""
+
+    # What a framework provides
+
+    @abstractmethod
+    def _gradients(self) -> Gradients:
+        """Return the object that collects the gradients in the next loop over microbatches."""
+
+    def _rehearse(self, batch: Any, place: str) -> Iterator[Any]:
+        """Yield the microbatches of any `Batch.probe` that `_gradients` needs first."""
+        return iter(())
+
+    def _is_combined(self, value: Any) -> bool:
+        """Return True for an object whose changes in the microbatches `_gradients` deals with."""
+        return False
+
+    def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
+        return open_source(data, self._script.framework, self._script.generators, predict)
+
+    @abstractmethod
+    def _tensors(self) -> ModelTensors:
+        """Return the parameters and buffers that DiLoCo synchronizes, in a fixed order."""
+
+    @abstractmethod
+    def _assign(self, name: str, tensor: Any, values: Any) -> None:
+        """Give one of the `_tensors` the values of a NumPy array."""
+
+    def _optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:
+        """Yield the name and value of each tensor that an optimizer may keep for one of `_tensors`."""
+        return ()
+
+    def _evaluating(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext()
+
+    def _scalar(self, value: float) -> Any:
+        return value
+
+    def _rate(self) -> float | None:
+        return None
+
+    def _diverged(self) -> Iterator[str]:
+        """Yield the names of the trained parameters that contain NaN or infinity."""
+        return iter(())
