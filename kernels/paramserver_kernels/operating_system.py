@@ -15,6 +15,7 @@ import signal
 import socket
 import socketserver
 import struct
+import subprocess
 import sys
 import threading
 import time
@@ -33,6 +34,9 @@ def _read(path: str | Path) -> str:
 
 
 # Processors
+
+NVIDIA_SMI = ("nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi")  # in WSL 2, it is not always on PATH
+NVIDIA_SMI_TIMEOUT = 20.0
 
 
 def allowed_cores() -> set[int]:
@@ -79,9 +83,20 @@ def gpu_counts() -> dict[str, int]:
     return {
         # To ROCm, a CPU is a node with the ID 0.
         "amd": sum(gpu != "0" for gpu in values("kfd/kfd/topology/nodes/*/gpu_id")),
-        "nvidia": len(list(Path("/dev").glob("nvidia[0-9]*"))),
+        "nvidia": _count_nvidia_gpus(),
         "intel": values("drm/renderD*/device/vendor").count("0x8086"),
     }
+
+
+def _count_nvidia_gpus() -> int:
+    """Ask NVIDIA's tool, because WSL 2 has no device files. Without the tool, count those files."""
+    for program in NVIDIA_SMI:
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            listing = subprocess.check_output(
+                [program, "--list-gpus"], stderr=subprocess.DEVNULL, timeout=NVIDIA_SMI_TIMEOUT
+            )
+            return sum(line.startswith(b"GPU ") for line in listing.splitlines())
+    return len(list(Path("/dev").glob("nvidia[0-9]*")))
 
 
 # Processes

@@ -29,7 +29,7 @@ from paramserver.peer import (
     partition_cores,
     raise_open_file_limit,
 )
-from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
+from paramserver_kernels.device.selection import HOST, select_all, select_gpus, selects_all
 from paramserver_kernels.operating_system import allowed_cores, gpu_counts, physical_memory
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
@@ -229,7 +229,7 @@ def _worker_device(settings: RunSettings) -> str:
 def _shard_device(settings: RunSettings, *, script: bool) -> str:
     """Return the value of ``device.select`` for a dedicated shard, which reserves no GPU."""
     if script:  # the GPUs are the script's
-        return "cpu" if settings.device.select == "auto" else settings.device.select
+        return HOST if settings.device.select == "auto" else settings.device.select
     select = _worker_device(settings)
     return select if settings.launch.on == "local" or select == "numpy" else "cpu"
 
@@ -271,7 +271,7 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
 def _find_gpus() -> tuple[str, list[str] | None]:
     """Return the variable that selects this machine's GPUs, and their names in it; None if unknown.
 
-    The GPUs are counted in the kernel's files, because the driver imports no framework.
+    The operating system is asked for the GPUs, because the driver imports no framework.
     """
     gpus = gpu_counts()
     counts = {

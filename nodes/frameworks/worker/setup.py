@@ -59,6 +59,9 @@ def set_up(group: ClusterGroup) -> None:
     """
     global _group
     _group = group
+    if group.settings.launch.gpus != 1:
+        # Other workers may share the GPU, now or later, and JAX would take 75 % of it at its start.
+        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     random.seed(group.seed)
     np.random.seed(group.seed % (1 << 32))
     sys.meta_path.insert(0, _SetUpTorch(group))

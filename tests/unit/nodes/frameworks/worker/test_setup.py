@@ -2,6 +2,7 @@
 
 import fcntl
 import importlib
+import os
 import re
 import sys
 from collections import Counter
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker import setup
 from paramserver.errors import UserError
 
@@ -85,3 +87,19 @@ def test_a_script_that_trains_alone_is_told_its_line_at_the_first_step(
     step()
     step()
     assert caplog.text.count(line) == 1
+
+
+@pytest.mark.parametrize(
+    ("gpus", "given", "expected"),
+    [(0, None, "false"), (0.5, None, "false"), (1, None, None), (0.5, "true", "true")],
+)
+def test_jax_preallocates_only_a_gpu_of_its_own(
+    gpus: float, given: str | None, expected: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variable = "XLA_PYTHON_CLIENT_PREALLOCATE"
+    settings = load_script_config([], {"launch.gpus": gpus})
+    monkeypatch.setattr(os, "environ", {variable: given} if given else {})
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.setattr(setup, "_group", None)
+    setup.set_up(SimpleNamespace(settings=settings, seed=0))
+    assert os.environ.get(variable) == expected
