@@ -6,7 +6,6 @@ import contextlib
 import os
 import sys
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -33,19 +32,26 @@ def run(
 ) -> None:
     """Train with workers that run a PyTorch or JAX script.
 
-    SCRIPT is a Python file, and ARGS are its own arguments. Options go before the script.
+    SCRIPT is a Python file or -m MODULE, and ARGS are its own arguments. Options go before it.
 
     Examples:
         paramserver run --peers 4 train.py --lr 0.01
+        paramserver run -m package.train --lr 0.01
         paramserver run --on slurm --peers 2:8 --gpus 1 train.py
         paramserver run --resume runs/NAME train.py --lr 0.01
         paramserver run --output /shared/runs/first --resume auto train.py
         paramserver run --set mode=diloco --set train.compression=int8 train.py
     """
-    from nodes.frameworks import ScriptSession, check_same_script, load_script_config, script_hash
+    from nodes.frameworks import (
+        ScriptCommand,
+        ScriptSession,
+        check_same_script,
+        load_script_config,
+        script_hash,
+    )
     from paramserver.training import new_run_name
 
-    name = sanitize_name(Path(script[0]).stem)
+    name = sanitize_name(ScriptCommand.parse(script).name)
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=given.json_, progress=given.progress) as command:
         flags = listener_flags(listen, None, insecure, None) | given.flags()

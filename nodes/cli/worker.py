@@ -43,6 +43,7 @@ def worker(
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM.
 
     With SCRIPT and its ARGS, run that script as a worker of its run, instead of a built-in worker.
+    SCRIPT is a Python file or -m MODULE.
 
     Examples:
         paramserver worker --join 127.0.0.1:7000
@@ -58,7 +59,7 @@ def worker(
         )
     config = options.load({"device.select": device})
     join, name, launched = options.join, options.name, options.launched
-    if script and not launched and not os.path.isfile(script[0]):
+    if script and not launched and script[0] != "-m" and not os.path.isfile(script[0]):
         hint = "a cluster's address goes after --join"
         if script[0].isalpha():  # such as `node train`
             hint = "this command only starts a worker: see `paramserver --help` for the others"
@@ -69,13 +70,16 @@ def worker(
             raise UserError(
                 "a script chooses its device, and is no shard: omit --device and --roles"
             )
-        from nodes.frameworks import Restarter, find_membership, run_script
+        from nodes.frameworks import Restarter, ScriptCommand, find_membership, run_script
 
+        command = ScriptCommand.parse(script)
+        if not launched:
+            command.require_file()
         restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
-        if directory is not None and (directory / script[0]).is_file():
+        if directory is not None and os.path.isdir(directory) and command.find(directory):
             os.chdir(directory)  # the driver's, on a shared file system
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
-        raise typer.Exit(run_script(membership, restarter, script[0], script[1:]))
+        raise typer.Exit(run_script(membership, restarter, command))
     if run is not None:
         raise UserError("--run selects the run of a script: add the script and its arguments")
     secret = read_secret(config, join)

@@ -12,7 +12,7 @@ protocol for that is in `paramserver.training.replica`.
 - `driver` starts the workers, shows the main worker's output, and keeps the state files.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
-- `settings` has the settings of `paramserver run`.
+- `settings` has the settings of `paramserver run`, and `command` finds the script's file or module.
 - `messages` has the requests that workers send to the driver.
 """
 
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from nodes.frameworks.command import ScriptCommand
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
     from nodes.frameworks.task import export_script_model

@@ -6,11 +6,11 @@ import contextlib
 import os
 import shlex
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from nodes.frameworks.command import ScriptCommand
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
 from paramserver.base import content_hash, open_file
 from paramserver.checkpoint import Checkpoint
@@ -117,8 +117,9 @@ def script_fingerprint(script: Sequence[str]) -> str:
 
 def script_hash(script: Sequence[str]) -> str | None:
     """Return a hash of the content of a script's file, or None if this machine cannot read it."""
-    with contextlib.suppress(OSError), open_file(Path(script[0])) as file:
-        return content_hash(file.read())
+    if (path := ScriptCommand.parse(script).find()) is not None:
+        with contextlib.suppress(OSError), open_file(path) as file:
+            return content_hash(file.read())
     return None
 
 

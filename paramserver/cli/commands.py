@@ -34,7 +34,7 @@ class Command(NamedTuple):
             argument that takes several words is hidden from the generated help and described in the
             docstring, because Typer would list it with its Python type.
         summary: One line for the list of commands.
-        runs_script: True if everything after its first argument belongs to a script.
+        runs_script: True if everything after its first argument, or from ``-m`` on, is a script's.
     """
 
     target: str
@@ -105,11 +105,26 @@ class _Command(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments. A usage error gets the context, so that it can name the command."""
         try:
+            if not ctx.allow_interspersed_args:
+                args = self._end_options_at_module(ctx, args)
             self._check_repeated_options(ctx, args)
             return super().parse_args(ctx, args)
         except UsageError as error:
             error.ctx = ctx  # type: ignore[attr-defined]
             raise
+
+    def _end_options_at_module(self, ctx: Any, args: list[str]) -> list[str]:
+        """Insert ``--`` before a ``-m`` that stands for the script, so that it ends the options."""
+        if "-m" not in args:
+            return args
+        before = args[: args.index("-m")]
+        given = self.make_parser(ctx).parse_args(list(before))[0]
+        has_script = any(
+            given.get(str(p.name)) for p in self.params if isinstance(p, TyperArgument)
+        )
+        if has_script or "--" in before:
+            return args
+        return [*before, "--", *args[len(before) :]]
 
     def _check_repeated_options(self, ctx: Any, args: list[str]) -> None:
         """Warn of several values for an option that takes one, since Click keeps only the last."""

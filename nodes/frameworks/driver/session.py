@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import shlex
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 
+from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import Description
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
@@ -67,7 +67,7 @@ class ScriptSession(Session[ScriptTask]):
 
         Args:
             config: The run's settings.
-            script: The script's path and arguments.
+            script: The script's path, or ``-m`` and its module, and then its arguments.
             show: Writes one of the script's lines, or a traceback, for the user; may block.
 
         Raises:
@@ -75,10 +75,8 @@ class ScriptSession(Session[ScriptTask]):
             NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
         self._config, self._script, self._show = config, script, show
-        if config.launch.on != "kubernetes" and not os.path.isfile(
-            script[0]
-        ):  # a pod has its image
-            raise UserError(f"{script[0]}: no such file: pass the path of a Python script")
+        if config.launch.on != "kubernetes":  # a pod has its image
+            ScriptCommand.parse(script).require_file()
         if (saved := self._checkpoint) is not None and STATE_FILE not in saved.manifest.opaque:
             raise BadCheckpoint(f"checkpoint {saved.directory} has no {STATE_FILE}")
         self._hash_seed = hash_seed(saved)

@@ -9,6 +9,7 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 - `membership` finds the cluster, and `restart` executes the process again.
 - `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a
   script that trains without joining.
+- `torchrun` explains the failure of a script that was written for that launcher.
 - `output` records what the script prints.
 """
 

@@ -14,11 +14,11 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
+from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.worker.cluster_group import ClusterGroup
@@ -26,6 +26,7 @@ from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.restart import Restarter
 from nodes.frameworks.worker.setup import set_up
+from nodes.frameworks.worker.torchrun import explain_torchrun
 from paramserver.base import TERMINATION_SIGNALS, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
@@ -38,10 +39,8 @@ _PACKAGES = tuple(
 )
 
 
-def run_script(
-    membership: Membership, restarter: Restarter, script: str, arguments: Sequence[str]
-) -> int:
-    """Join a run, execute a script as ``python script arguments`` would, and return the exit code.
+def run_script(membership: Membership, restarter: Restarter, command: ScriptCommand) -> int:
+    """Join a run, execute a script as ``python`` would, and return the exit code.
 
     Raises:
         ParamserverError: The run cannot be joined.
@@ -51,15 +50,15 @@ def run_script(
     run = worker.start()
     echo(f"{membership.me.name} has joined run {run}")
     group = ClusterGroup(worker)
-    process = _Process(worker, group, script)
-    if not os.path.isfile(script):
+    process = _Process(worker, group, command.target)
+    if (file := command.find()) is None:
         error = (
-            f"{script} does not exist on {socket.gethostname()}: put it on a shared file system, "
-            "into the image, or into the job's working directory"
+            f"{command.target} does not exist on {socket.gethostname()}: put it on a shared file "
+            "system, into the image, or into the job's working directory"
         )
         return process.fail(ScriptEnd(NotReady.exit_code, error))
-    sys.argv = [script, *arguments]
-    _add_to_path(Path(script).resolve().parent)
+    sys.argv = [str(file) if command.is_module else command.target, *command.arguments]
+    _add_to_path(Path.cwd() if command.is_module else file.resolve().parent)
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     worker.output.install()
@@ -70,9 +69,11 @@ def run_script(
     adapters.propagate = False
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
     main = sys.modules["__main__"] = ModuleType("__main__")
-    main.__file__ = path = os.path.abspath(script)
+    main.__file__ = path = os.path.abspath(file)
     set_up(group)
     try:
+        if command.is_module:
+            _import_package(main, command.target)
         source = Path(path).read_bytes()
         # The user may edit the file during the run. An entry without a time is never read again.
         lines = io.StringIO(importlib.util.decode_source(source)).readlines()
@@ -81,6 +82,21 @@ def run_script(
     except BaseException as error:
         return process.conclude(error)
     return process.conclude(None)
+
+
+def _import_package(main: ModuleType, name: str) -> None:
+    """Import the package of the module ``name``, and make ``main`` a part of it, as ``python -m`` does.
+
+    Relative imports need these attributes, and so do the processes that `multiprocessing` spawns.
+    """
+    spec = importlib.util.find_spec(name)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec = importlib.util.find_spec(f"{name}.__main__")
+    if spec is None:
+        raise UserError(f"-m {name}: an imported module has the name of its package: rename that")
+    main.__spec__ = spec
+    main.__package__ = spec.parent
+    main.__loader__ = spec.loader
 
 
 def _add_to_path(directory: Path) -> None:
@@ -213,14 +229,17 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__") == __name__:
         trace = trace.tb_next
-    if isinstance(error, UserError):
+    mistake = str(error) if isinstance(error, UserError) else explain_torchrun(error)
+    if mistake is not None:
         frames = [
-            one for one in traceback.extract_tb(trace) if not one.filename.startswith(_PACKAGES)
+            one
+            for one in traceback.extract_tb(trace)
+            if not one.filename.startswith((*_PACKAGES, "<frozen "))
         ]
         frames = [one for one in frames if "site-packages" not in one.filename] or frames
         where = f"{_short(frames[-1].filename)}:{frames[-1].lineno}: " if frames else ""
         source = f" (at `{frames[-1].line}`)" if frames and frames[-1].line else ""
-        return ScriptEnd(error.exit_code, _line(f"{where}{error}{source}"))
+        return ScriptEnd(UserError.exit_code, _line(f"{where}{mistake}{source}"))
     text = "".join(traceback.format_exception(type(error), error, trace))
     summary = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}".rstrip(": ")
     return ScriptEnd(1, _line(summary), _encodable(text)[-MAX_TRACEBACK_CHARS:])
