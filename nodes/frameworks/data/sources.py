@@ -4,9 +4,8 @@ An iterator cannot be saved, so a worker reaches a position by drawing batches a
 It starts at a *mark*: the start of the pass or, if the data has a ``state_dict``, a recent batch. A
 mark also holds the state of the generators and samplers that belong to the data.
 
-The iterator may draw from the shared generators, and so may the script between two batches. A source
-therefore records their state before each batch at which that has happened, and a replay sets it again.
-To bound this record, the batches after `MAX_RECORDS` such cases are drawn under seeds of their own.
+The iterator may draw from the global generators. Each batch is therefore drawn under seeds of its own,
+which follow from the generators' state at the start of the pass and from the batch's index.
 
 Nothing is taken on trust: the batches of a replay must match those that were drawn last. If they do
 not, as when a ``state_dict`` omits a shuffle buffer, the replay starts again from an earlier mark.
@@ -26,7 +25,6 @@ from nodes.frameworks.data.probes import Probe
 from nodes.frameworks.state import Framework, Generators, decode, encode, is_generator
 from paramserver.errors import UserError
 
-MAX_RECORDS = 128
 MAX_MARK_INTERVAL = 64
 """The most batches between two marks. A replay is verified by the batches of one or two intervals."""
 MAX_INDICES = 1 << 18
@@ -40,7 +38,6 @@ class _Mark(NamedTuple):
     """The encoded state before a batch. ``position`` is the data's ``state_dict``, if it is usable."""
 
     drawn: int
-    shared: bytes = b""
     private: bytes = b""
     position: bytes | None = None
 
@@ -67,8 +64,7 @@ class BatchSource:
         self._drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
         self._recent: deque[Probe] = deque(maxlen=2 * MAX_MARK_INTERVAL)
-        self._records: dict[int, bytes] = {}
-        self._left: int | None = None  # the shared generators' checksum after the last use of them
+        self._seeds = generators.new_seeds()
         # With worker processes, the dataset in this process stays at its start.
         dataset = None if getattr(data, "num_workers", 0) else getattr(data, "dataset", None)
         # A loader that accelerate has prepared has these methods even if they cannot work.
@@ -77,24 +73,17 @@ class BatchSource:
 
     def next(self) -> StepExamples | None:
         """Draw the next batch as a ``for`` loop would, or return None at the end."""
-        generators, index = self._generators, self._drawn
-        before, state = generators.checksum(), generators.get()
-        interval = min(MAX_MARK_INTERVAL, 2 + index // 8)
-        if not self._marks:
-            self._marks = [self._mark(state)]
-        elif self._stateful is not None and index - self._marks[-1].drawn >= interval:
-            self._marks[1:] = [*self._marks[1:][-1:], self._mark(state)]
+        self._marks = self._marks or [self._mark()]
+        interval = min(MAX_MARK_INTERVAL, 2 + self._drawn // 8)
+        if self._stateful is not None and self._drawn - self._marks[-1].drawn >= interval:
+            self._marks[1:] = [*self._marks[1:][-1:], self._mark()]
         if (examples := self._draw()) is not None:
             self._recent.append(self._identify(examples))
-        if (after := generators.checksum()) != before:
-            if before != self._left:
-                self._records[index] = encode(state, self._framework)
-            self._left = after
         return examples
 
     def state(self) -> Any:
         """Return the position after the batches drawn so far, as a tree."""
-        return self._drawn, list(self._marks), list(self._recent), dict(self._records), self._left
+        return self._drawn, list(self._marks) or [self._mark()], list(self._recent), self._seeds
 
     def restore(self, tree: Any) -> None:
         """Go to a position that `state` returned. The shared generators are left as they are.
@@ -102,16 +91,14 @@ class BatchSource:
         Raises:
             UserError: This worker does not draw the same batches as the one that saved the position.
         """
-        drawn, self._marks, recent, self._records, self._left = tree
+        drawn, self._marks, recent, self._seeds = tree
         self._recent.extend(recent)
-        if not self._marks:
-            return
         start, *later = self._marks
         with self._generators.seeded(0):
             marks = [*later[:-1], start]
             if start.position is not None:
                 # It may describe the end of the previous pass, which a new iterator would ignore.
-                marks.append(start._replace(position=self._mark(None).position))
+                marks.append(start._replace(position=self._mark().position))
             for mark in marks[:-1]:
                 with contextlib.suppress(Exception):  # the data may fail on its own state_dict
                     if self._replay(mark, drawn):
@@ -142,42 +129,37 @@ class BatchSource:
         )
 
     def _draw(self) -> StepExamples | None:
-        with contextlib.ExitStack() as stack:
-            if len(self._records) >= MAX_RECORDS and self._drawn > max(self._records):
-                stack.enter_context(self._generators.seeded((self._left or 0) ^ self._drawn))
+        with self._generators.seeded(self._seeds.derive(self._drawn)):
             if self._iterator is None:
                 self._iterator = self._open()
             examples = next(self._iterator, None)
         self._drawn += examples is not None
         return examples
 
-    def _mark(self, shared: Any) -> _Mark:
+    def _mark(self) -> _Mark:
         framework, position = self._framework, None
         private = encode([_private(*one, framework) for one in _owners(self.data)], framework)
         if self._stateful is not None:
             with contextlib.suppress(UserError):  # skipping needs no state
                 position = encode(self._stateful.state_dict(), framework)
-        return _Mark(self._drawn, encode(shared, framework), private, position)
+        return _Mark(self._drawn, private, position)
 
     def _replay(self, mark: _Mark, drawn: int) -> bool:
         """Draw the batches from a mark up to ``drawn``. Return True if they are the expected ones."""
-        framework, generators = self._framework, self._generators
+        framework = self._framework
         if mark.drawn and mark.position is None:
             return False
         owners = _owners(self.data)
         own = [_private(*one, framework) for one in owners]
         for (owner, _), values in zip(owners, decode(mark.private, framework, own), strict=False):
             getattr(owner, "__dict__", {}).update(values.get("attributes", {}))
-        generators.set(decode(mark.shared, framework))
         if self._stateful is not None and mark.position is not None:
             self._stateful.load_state_dict(decode(mark.position, framework))
         self._drawn, self._iterator = mark.drawn, None
         if mark.drawn:  # the original iterator drew its seed at the start of the pass, not here
+            self._generators.seed(self._seeds.derive(0))
             self._iterator = self._open()
-            generators.set(decode(mark.shared, framework))
         for index in range(mark.drawn, drawn):
-            if index in self._records:
-                generators.set(decode(self._records[index], framework))
             examples, known = self._draw(), drawn - index <= len(self._recent)
             if examples is None or (
                 known and not self._identify(examples).matches(self._recent[index - drawn])

@@ -84,7 +84,7 @@ class RunBase(ABC):
         if self._microbatch is not None and "loss" in metrics:
             raise UserError('run.log(): the run reports "loss" itself; choose another name')
         if self._microbatch is not None:
-            self._micromeans |= metrics
+            self._microbatch.metrics |= metrics
             return
         values = {name: float(value) for name, value in metrics.items()}
         if self._summary is not None:

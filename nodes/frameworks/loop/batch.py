@@ -63,6 +63,7 @@ class Batch:
     may iterate once for each.
 
     Attributes:
+        index: The step's index in its loop, also in a worker that has joined in the middle of it.
         size: The number of examples in the whole step.
         sizes: The number of examples in each of the step's batches, of which there are several with
             ``run.steps(loader, accumulate=N)``.
@@ -77,6 +78,7 @@ class Batch:
         *,
         compares_content: bool,
     ) -> None:
+        self.index = run._script.loops[-1].index
         self.size = examples.count
         self.sizes: Sequence[int] = getattr(examples, "counts", [self.size])
         self.outputs: list[Any] = []
@@ -114,7 +116,6 @@ class Batch:
         run = self._run
         if (key := (frame.f_code.co_filename, frame.f_lineno)) not in run._loops:
             run._loops[key] = MicrobatchLoop(frame, run._is_combined, flow)
-        run._loops[key].refuse_reads([variable for _, variable in self._script.state.unshared])
         self._is_strict = run._description.microbatches is None
         self._generators = [*run._generators, *run._loops[key].generators(frame)]
 

@@ -1,25 +1,22 @@
 """Detects that the workers' copies of the script's state have drifted apart.
 
 All workers apply the same gradients to the same state, so workers of one kind stay identical, and a
-difference between them is an error of the script. Workers of different kinds, such as a CPU and a GPU,
+difference between them is the script's mistake. Workers of different kinds, such as a CPU and a GPU,
 round differently. They adopt one worker's values at each check.
 """
 
 from __future__ import annotations
 
+import itertools
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import NamedTuple
 
-import numpy as np
 import xxhash
 
-from nodes.frameworks.group import Group, Total
-from nodes.frameworks.state import Framework, ScriptState
-from nodes.frameworks.state.framework import Bytes
-from paramserver.base import Floats
-from paramserver.errors import UserError
+from nodes.frameworks.loop.workers import Workers
+from nodes.frameworks.state import ScriptState, suspects
 
 log = logging.getLogger(__name__)
 
@@ -29,89 +26,115 @@ TIME_SHARE = 0.01
 FREE_SECONDS = 0.5
 """A check is skipped if the earlier ones took longer than this plus `TIME_SHARE` of the run's time."""
 
-Exchange = Callable[[str, Any], Mapping[str, Any]]
-"""Takes a label and this worker's value, and returns every worker's value by the worker's name."""
-
 
 def is_due(steps: int) -> bool:
     """Return True if the workers are to be compared after this many steps."""
     return steps % CHECK_EVERY == 0 or (steps < CHECK_EVERY and steps.bit_count() == 1)
 
 
+class _Note(NamedTuple):
+    """What a worker tells the others before a comparison."""
+
+    has_time: bool
+    joined_at: int
+    kind: str
+    was_mixed: bool
+    was_compared: bool
+
+
 class Drift:
-    """Compares this worker's state with the others'.
+    """Compares this worker's registered objects with the others'.
 
     Args:
         state: The script's state.
-        framework: Converts its tensors.
-        exchange: Shares a small value with the other workers.
+        workers: The other workers.
         clock: Returns the time in seconds.
     """
 
     def __init__(
-        self,
-        state: ScriptState,
-        framework: Framework,
-        exchange: Exchange,
-        clock: Callable[[], float] = time.monotonic,
+        self, state: ScriptState, workers: Workers, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._state, self._framework, self._exchange, self._clock = (
-            state,
-            framework,
-            exchange,
-            clock,
-        )
+        self._state, self._workers, self._clock = state, workers, clock
         self._started, self._spent = clock(), 0.0
         self._was_compared = self._was_mixed = self._has_told = False
 
-    def check(self, group: Group, kind: str, steps: int, *, always: bool = False) -> None:
+    def check(self, kind: str, steps: int, *, always: bool = False) -> bool:
         """Compare the workers after ``steps`` steps. All of them must call this method at one place.
 
         Args:
-            group: The workers.
             kind: This worker's `Description.kind`.
             steps: The number of finished steps.
             always: Compare even if the checks have used up their share of the time.
 
+        Returns:
+            False if the comparison was skipped.
+
         Raises:
-            UserError: Two workers of one kind differ. Every worker raises the same error.
+            UserError: Two workers of one kind differ; see `Workers.settle`.
         """
-        label = f"the comparison of the workers after {steps} steps"
+        workers, label = self._workers, f"the comparison of the workers after {steps} steps"
         has_time = self._spent <= FREE_SECONDS + TIME_SHARE * (self._clock() - self._started)
-        notes = self._exchange(
-            label, (always or has_time, kind, self._was_mixed, self._was_compared)
+        own = _Note(
+            always or has_time, workers.joined_at, kind, self._was_mixed, self._was_compared
         )
-        if len(notes) == 1 or not all(note[0] for note in notes.values()):
-            return
+        notes: dict[str, _Note] = workers.exchange(label, own)
+        if len(notes) == 1 or not all(note.has_time for note in notes.values()):
+            return False
         started, checksums = self._clock(), self._state.checksums()
         digest = xxhash.xxh3_64_intdigest(repr(sorted(checksums.items())).encode())
-        is_mixed = len({note[1] for note in notes.values()}) > 1
-        if len(set(self._exchange(label, digest).values())) > 1:
-            # A new worker has the state of the main worker, which may be of another kind.
-            strict = not (is_mixed or any(note[2] for note in notes.values()))
-            kinds = {name: note[1] for name, note in notes.items() if strict or note[3]}
-            names = _differences(self._exchange(label, checksums), kinds, steps)
-            self._resynchronize(group, label, names)
+        is_mixed = len({note.kind for note in notes.values()}) > 1
+        if len(set(workers.exchange(label, digest).values())) > 1:
+            # A new worker has the state of another worker, which may be of another kind.
+            strict = not (is_mixed or any(note.was_mixed for note in notes.values()))
+            kinds = {name: note.kind for name, note in notes.items() if strict or note.was_compared}
+            joined = {name: note.joined_at for name, note in notes.items()}
+            remaining = self._settle(
+                label, workers.exchange(label, checksums), kinds, joined, steps
+            )
+            if names := _differing(*remaining):
+                self._resynchronize(label, names)
         self._was_compared, self._was_mixed = True, is_mixed
         self._spent += self._clock() - started
+        return True
 
-    def _resynchronize(self, group: Group, label: str, names: Sequence[str]) -> None:
-        """Give all workers one worker's values. A sum with one part has exactly that part's bits."""
-        tree, tensors = self._state.pack_values(names)
-        sizes = [-(-self._framework.layout(tensor).size // 4) for tensor in tensors]
-        collective = group.begin(label, 1, sizes)
-        while not isinstance(total := collective.next(), Total):
-            for index, tensor in enumerate(tensors):
-                collective.send(index, _as_floats(self._framework.to_bytes(tensor)))
-            collective.finish([tree], 0)
-        arrays = total.arrays
+    def _settle(
+        self,
+        label: str,
+        checksums: dict[str, Mapping[str, int]],
+        kinds: Mapping[str, str],
+        joined: Mapping[str, int],
+        steps: int,
+    ) -> list[Mapping[str, int]]:
+        """Settle what rounding cannot explain, and return the remaining workers' checksums."""
+        for older, younger in itertools.combinations(sorted(checksums, key=joined.__getitem__), 2):
+            if older not in checksums or younger not in checksums:
+                continue
+            first, second = checksums[older], checksums[younger]
+            is_alike = older in kinds and kinds[older] == kinds.get(younger)
+            wrong = _differing(first, second) if is_alike else sorted(first.keys() ^ second.keys())
+            if not wrong:
+                continue
+            more = f" and {len(wrong) - 1} more values" if len(wrong) > 1 else ""
+            variables = self._workers.exchange(label, suspects.fingerprints(self._state))
+            reason = (
+                f"{older} and {younger} differ in {wrong[0]}{more} after {steps} steps. Each worker "
+                "must change it alike: not in the loop over microbatches, not only if run.is_main, and "
+                "not from the clock or a microbatch's loss (use batch.loss)"
+                + suspects.advice(variables.get(older, {}), variables.get(younger, {}))
+            )
+            self._workers.settle(joined, older, younger, reason)
+            self._workers.warn_of_earlier_steps(joined, younger)
+            del checksums[younger]
+        return list(checksums.values())
 
-        def read(index: int) -> Bytes:
-            return np.array(arrays[index]).view(np.uint8)[
-                : self._framework.layout(tensors[index]).size
-            ]
-
-        self._state.load_values(total.parts[0], read)
+    def _resynchronize(self, label: str, names: Sequence[str]) -> None:
+        """Give all workers the oldest one's values."""
+        state = self._state
+        packed = self._workers.from_oldest(
+            label, lambda: state.pack_values(state.named_objects(), only=names)
+        )
+        assert packed is not None
+        state.load_values(packed)
         if not self._has_told:
             self._has_told = True
             log.warning(
@@ -120,28 +143,7 @@ class Drift:
             )
 
 
-def _as_floats(data: Bytes) -> Floats:
-    return (np.pad(data, (0, -data.size % 4)) if data.size % 4 else data).view(np.float32)
-
-
-def _differences(
-    workers: Mapping[str, Mapping[str, int]], kinds: Mapping[str, str], steps: int
-) -> list[str]:
-    """Return the names whose checksums differ, unless rounding cannot explain a difference."""
-    names = dict.fromkeys(name for checksums in workers.values() for name in checksums)
-    differing = [name for name in names if len({one.get(name) for one in workers.values()}) > 1]
-    order = list(workers)
-    for index, first in enumerate(order):
-        for second in order[index + 1 :]:
-            alike = first in kinds and kinds[first] == kinds.get(second)
-            pairs = {
-                name: (workers[first].get(name), workers[second].get(name)) for name in differing
-            }
-            if wrong := [n for n, (a, b) in pairs.items() if a != b and (alike or None in (a, b))]:
-                more = f" and {len(wrong) - 1} more values" if len(wrong) > 1 else ""
-                raise UserError(
-                    f"{first} and {second} differ in {wrong[0]}{more} after {steps} steps. Each "
-                    "worker must change it alike: not in the loop over microbatches, not only if "
-                    "run.is_main, and not from the clock or a microbatch's loss (use batch.loss)"
-                )
-    return differing
+def _differing(*workers: Mapping[str, int]) -> list[str]:
+    """Return the names whose checksums are not the same in all workers."""
+    names = dict.fromkeys(name for checksums in workers for name in checksums)
+    return [name for name in names if len({checksums.get(name) for checksums in workers}) > 1]

@@ -166,7 +166,7 @@ class LocalRounds:
         self._examples += 0 if self._is_spare else own  # another worker has the same examples
         self._due += examples.count
         if probes:
-            self._probe = tuple(examples.probe(run._seed("probe")))
+            self._probe = run._note(examples)
         add_metrics(self._sums.setdefault(place, {}), metrics, max(own, 1))
         known = run._phase["places"][place]
         if "metrics" not in known:  # no round has had this loop yet
@@ -193,9 +193,7 @@ class LocalRounds:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
         changed = [name for name in now if not np.array_equal(now[name], start[name])]
         hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
-        generators, _, shares = run._note(None)
-        compared = generators, self._probe, shares
-        own = _Note(run.step, self._path, hashes, changed, self._examples, self._sums, compared)
+        own = _Note(run.step, self._path, hashes, changed, self._examples, self._sums, self._probe)
         notes = self._meet(own)
         run._compare({name: note.compared for name, note in notes.items()})
         # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,25 +15,22 @@ from nodes.frameworks.data import (
     AccumulatingSource,
     BatchSource,
     Part,
-    Probe,
     StepExamples,
     split_batch,
 )
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Total
+from nodes.frameworks.group import Place, Total
 from nodes.frameworks.loop.base import RunBase
 from nodes.frameworks.loop.batch import Batch
 from nodes.frameworks.loop.drift import is_due
 from nodes.frameworks.loop.rounds import LocalRounds
-from nodes.frameworks.loop.script import END, Loop
+from nodes.frameworks.loop.script import END, Loop, Script
 from nodes.frameworks.loop.sums import add_metrics, means_of
-from nodes.frameworks.loop.variables import refuse_iterators, variables_of_opening
+from nodes.frameworks.loop.workers import oldest
 from nodes.frameworks.state import (
     Framework,
-    advance_counters,
     decode,
     encode,
-    isolate_branch,
 )
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
@@ -63,16 +59,11 @@ def check_sizes(microbatches: int | None, max_microbatch_size: int | None) -> No
 class Iterations(Generic[T]):
     """A loop of the run. It has a length if its data has one, which progress bars use."""
 
-    def __init__(
-        self, start: Callable[[Callable[[], Any]], Iterator[T]], length: Callable[[], int]
-    ) -> None:
+    def __init__(self, start: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
         self._start, self._length = start, length
 
     def __iter__(self) -> Iterator[T]:
-        # The reference is weak, so that `break` closes the iterator at once.
-        iterator = self._start(lambda: reference())
-        reference = weakref.ref(iterator)
-        return iterator
+        return self._start()
 
     def __len__(self) -> int:
         return self._length()  # without a length, a TypeError is the usual answer
@@ -81,23 +72,20 @@ class Iterations(Generic[T]):
 class IsMain:
     """Is true in the main worker. It is not a `bool`, so a copy in a variable stays up to date."""
 
-    def __init__(self, run: Run) -> None:
-        self._run = run
+    def __init__(self, script: Script) -> None:
+        self._script = script
 
     def __bool__(self) -> bool:
-        script = self._run._script
-        if script.is_main and self._run._microbatch is None:
-            isolate_branch(sys._getframe(1), script.generators, script.state.unshared)
-        return script.is_main
+        return self._script.read_is_main()
 
     def __eq__(self, other: object) -> bool:
-        return self._run._script.is_main == other
+        return bool(self) == other
 
     def __hash__(self) -> int:
-        return hash(self._run._script.is_main)
+        return hash(bool(self))
 
     def __repr__(self) -> str:
-        return repr(self._run._script.is_main)
+        return repr(self._script.is_main)
 
 
 class Run(RunBase):
@@ -112,9 +100,10 @@ class Run(RunBase):
 
     Attributes:
         state: The place for the script's own variables, as attributes or items. They reach joining
-            workers and checkpoints. Set their initial values before the loop.
-        is_main: True in exactly one worker, which should print, save and report. Another worker takes
-            that role if the main worker fails.
+            workers and checkpoints, and take the main worker's values between epochs and at a
+            `barrier`. Set their initial values before the loop.
+        is_main: True in the one worker that should print, save and report. Another worker takes that
+            role if the main worker fails.
         epoch: The current value of the innermost loop over `epochs`.
     """
 
@@ -129,8 +118,8 @@ class Run(RunBase):
     ) -> None:
         super().__init__(framework, objects, description, max_microbatch_size)
         script = self._script
-        self._warned = False
-        self.state, self.is_main, self.epoch = script.state.variables, IsMain(self), 0
+        self._opened: set[tuple[int, ...]] = set()  # the loops whose data this worker has read
+        self.state, self.is_main, self.epoch = script.state.variables, IsMain(script), 0
         script.check_state = weakref.WeakMethod(self._check_finite)
         self._rounds: LocalRounds | None = None
         if self._takes_local_steps:
@@ -145,7 +134,7 @@ class Run(RunBase):
     def epochs(self, epochs: int | Sequence[int]) -> Iterations[int]:
         """Iterate over ``range(epochs)`` or a given range. A joining worker skips finished epochs."""
         values = range(epochs) if isinstance(epochs := to_scalar(epochs), int) else epochs
-        return Iterations(lambda iterator: self._epochs(values, iterator), values.__len__)
+        return Iterations(partial(self._epochs, values), values.__len__)
 
     def steps(
         self,
@@ -185,6 +174,41 @@ class Run(RunBase):
         examples = split_batch(batch, self._script.framework)
         return Batch(self, examples, self._rounds, compares_content=True)
 
+    def broadcast(self, value: T) -> T:
+        """Return a copy of the main worker's value in every worker. All of them must call this method.
+
+        A worker that catches up gets the result that the run has recorded. If the main worker is lost
+        on its way here, while the others have skipped its code, the run returns to its last checkpoint.
+
+        Args:
+            value: Anything that `state` can hold, such as a flag, a metric or a state dict. The other
+                workers' values are ignored.
+
+        Raises:
+            UserError: The value cannot be saved, or this is the loop over a batch.
+
+        Example:
+            ```python
+            if run.broadcast(time.time() > deadline):
+                break
+            ```
+        """
+        self._require_whole_step("run.broadcast()")
+        result: T = self._script.broadcast(value)
+        return result
+
+    def barrier(self) -> None:
+        """Wait until all workers have called this method, and give them the main worker's `state`.
+
+        The main worker's code before the barrier has run when it returns: if that worker is lost, the
+        run returns to its last checkpoint. A worker that catches up passes old barriers at once.
+
+        Raises:
+            UserError: This is the loop over a batch.
+        """
+        self._require_whole_step("run.barrier()")
+        self._script.barrier()
+
     def evaluate(self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
         """Share a validation among the workers. All of them must call this method.
 
@@ -199,6 +223,8 @@ class Run(RunBase):
         self._require_whole_step("run.evaluate()")
         self._end_round()
         script, outputs = self._script, list[T]()
+        if not self._rounds:  # a score must not mix two models
+            script.compare(always=len(script.loops) == 1)
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
 
         def part(index: int, count: int) -> Part:
@@ -207,7 +233,9 @@ class Run(RunBase):
         def predict(index: int, count: int) -> list[Part]:
             return [part(index, count)] if index % limit in script.group.share(limit) else []
 
-        with contextlib.closing(self._open_source(data, predict)) as source, self._evaluating():
+        with script.generators.seeded(self._seed("evaluate", "data", self.step)):
+            source = self._open_source(data, predict)
+        with contextlib.closing(source), self._evaluating():
             while batches := list(itertools.islice(iter(source.next, None), limit)):
                 checksum = self._seed(*(batch.checksum for batch in batches)) % 16**8
                 label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
@@ -223,17 +251,17 @@ class Run(RunBase):
                 outputs += [decode(result, script.framework) for result in work.parts]
         return outputs
 
-    def _epochs(self, values: Sequence[int], iterator: Callable[[], Any]) -> Iterator[int]:
+    def _epochs(self, values: Sequence[int]) -> Iterator[int]:
         script = self._script
         self._require_whole_step("run.epochs()")
-        with script.open_loop() as loop:
-            if script.is_catching_up and loop.index != END:
-                self._enter(loop)
-            if 0 < loop.index < len(values):
-                advance_counters(iterator(), loop.index)
-            needed = variables_of_opening()
+        values, first = _extend_to_zero(values) if isinstance(values, range) else (values, 0)
+        with script.open_loop(first) as loop:
+            loop.length = len(values)
             while loop.index < len(values):
-                script.mark((*loop.position, loop.index), needed)
+                self._end_round()
+                self._enter(loop, "epoch_start")
+                script.mark((*loop.position, loop.index), opens_epoch=True)
+                script.seed((*loop.position, loop.index))
                 self.epoch, self._epochs_left = values[loop.index], len(values) - loop.index
                 try:
                     yield self.epoch
@@ -241,34 +269,35 @@ class Run(RunBase):
                     self._epochs_left = 1
                     self._end_epoch()
                 self._require_whole_step("the next epoch")
+                script.share_state()
+                script.main.warn_if_skipped(f"at the end of epoch {self.epoch}")
                 script.advance(loop)
+            if script.is_catching_up and loop.index != END:  # a finished run is resumed
+                self._enter(loop)
             loop.can_grow = True
 
     def _steps(
-        self,
-        data: Iterable[Any],
-        accumulate: int,
-        start: int,
-        until: Callable[[], bool],
-        iterator: Callable[[], Any],
+        self, data: Iterable[Any], accumulate: int, start: int, until: Callable[[], bool]
     ) -> Iterator[Any]:
-        script = self._script
+        script, first = self._script, 0
         self._require_whole_step("run.steps()")
         self._accumulate = accumulate
         self._end_round()
-        with script.open_loop() as loop:
+        if isinstance(data, range):
+            data, first = _extend_to_zero(data[start:])
+            start = 0
+        with script.open_loop(first) as loop:
             if loop.index == END:
                 return
-            script.mark(loop.position)
             if script.is_catching_up or self._rounds:  # DiLoCo's last loop may have had no boundary
                 self._enter(loop)
-            with contextlib.closing(
-                self._resume_source(loop, data, accumulate, start)
-            ) as loop.source:
-                if loop.index > start:
-                    refuse_iterators()
-                    advance_counters(iterator(), loop.index - start)
-                while loop.index < start and loop.source.next() is not None:
+            if loop.index:  # the run's position counts, not that of the script's own checkpoint
+                start = 0
+            script.seed(loop.position)
+            source = self._resume_source(loop, data, accumulate, start)
+            with contextlib.closing(source) as loop.source:
+                loop.length = source.length
+                while loop.index < start and source.next() is not None:
                     loop.index += 1
                 try:
                     yield from self._take_steps(loop, loop.source, until)
@@ -283,17 +312,19 @@ class Run(RunBase):
             if len(loop.position) == 1:
                 self._end_epoch()
             if not self._rounds:
-                script.compare(always=self._epochs_left == 1)
+                script.compares_microbatch |= script.compare(always=self._epochs_left == 1)
+            if len(loop.position) == 1:
+                script.share_state()
 
-    def _enter(self, loop: Loop) -> None:
-        """Pass the boundary at which a loop begins, where a worker that catches up may arrive.
+    def _enter(self, loop: Loop, place: Place = "step") -> None:
+        """Pass the boundary before a loop or an epoch, where a worker that catches up may arrive.
 
         If a finished run is trained further, its models keep the modes that the script has just given
         them. The code after the loop has often left them in evaluation mode.
         """
         script = self._script
         with contextlib.nullcontext() if script.was_saved_in_loop else self._evaluating():
-            script.boundary((*loop.position, loop.index))
+            script.boundary((*loop.position, loop.index), place)
 
     def _take_steps(
         self, loop: Loop, source: BatchSource, until: Callable[[], bool]
@@ -305,6 +336,8 @@ class Run(RunBase):
         )
         while not until() and (drawn := source.next()) is not None:
             self._in_step, self._passes = True, 0
+            script.main.begin_step()
+            script.seed((*loop.position, loop.index))
             if self._rounds:
                 self._rounds.open()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
@@ -318,16 +351,31 @@ class Run(RunBase):
                 self._end_step()
             self._require_whole_step("the next step")
             script.advance(loop)
+            self._check_after_step()
             if self._rounds:
                 if not (self._rounds.is_due or loop.index == source.length):
                     continue
                 self._end_round()
-            elif is_due(self.step):
-                script.compare()
+            is_last = loop.index == source.length or until()
             # The code after the last step may fail, so a checkpoint protects what was trained.
-            is_last = self._epochs_left == 1 and (loop.index == source.length or until())
             is_worth = len(loop.position) > 1 or time.monotonic() - started > CHECKPOINT_AFTER
-            script.boundary((*loop.position, loop.index), checkpoint=is_last and is_worth)
+            script.boundary(
+                (*loop.position, loop.index),
+                "loop_end" if is_last else "step",
+                checkpoint=is_last and is_worth and self._epochs_left == 1,
+            )
+
+    def _check_after_step(self) -> None:
+        """Compare the workers' state if that is due, and admit the newcomers that are still here."""
+        script = self._script
+        admits = self._passes > 0 and script.has_newcomers
+        script.compares_microbatch = False
+        if admits or is_due(self.step):
+            if not self._rounds:
+                script.compares_microbatch = script.compare(always=admits)
+            script.share_state()
+        if admits:
+            script.admit()
 
     def _resume_source(
         self, loop: Loop, data: Iterable[Any], accumulate: int, start: int
@@ -345,20 +393,26 @@ class Run(RunBase):
                 if offset <= part.start < offset + count
             ]
 
-        def open_data() -> Any:
-            source = self._open_source(data, predict)
-            return AccumulatingSource(source, accumulate) if accumulate > 1 else source
-
         if isinstance(data, range):
             return _Numbers(data, loop.index)  # type: ignore[return-value]
-        if not loop.index:
-            return open_data()  # type: ignore[no-any-return]
-        now = script.generators.get()
-        script.generators.set(script.progress.marks[loop.position][0])
-        source: BatchSource = open_data()
-        source.restore(script.saved_source)
-        script.generators.set(now)
-        return source
+        source: Any = self._open_source(data, predict)
+        if loop.index:
+            source.restore(script.saved_source)
+        elif not script.workers.is_alone:
+            self._share_source(loop, source)
+        self._opened.add(loop.position[::2])
+        return AccumulatingSource(source, accumulate) if accumulate > 1 else source  # type: ignore[return-value]
+
+    def _share_source(self, loop: Loop, source: BatchSource) -> None:
+        """Give the data's own state, such as a loader's generator, to workers that joined late."""
+        script, label = self._script, "the start of a loop over steps"
+        is_behind = script.skipped_steps > 0 and loop.position[::2] not in self._opened
+        if any(script.exchange(label, is_behind).values()):
+            state = script.workers.from_oldest(
+                label, None if is_behind else lambda: encode(source.state(), script.framework)
+            )
+            if is_behind and state is not None:
+                source.restore(decode(state, script.framework))
 
     def _end_step(self) -> None:
         progress, summary = self._script.progress, self._summary
@@ -388,30 +442,35 @@ class Run(RunBase):
 
     # Comparing the workers in a step
 
-    def _note(self, examples: StepExamples | None) -> tuple[int, Any, bool]:
-        """Return what `_compare` needs from this worker. It includes the ``examples``, if given."""
-        probe = examples and tuple(examples.probe(self._seed("probe")))
-        return self._script.generators.checksum(), probe, self._script.wants_to_share
+    def _note(self, examples: StepExamples | None) -> Any:
+        return examples and (self._script.workers.joined_at, examples.probe(self._seed("probe")))
 
-    def _compare(self, notes: dict[str, Any]) -> None:
-        script, (main, (generators, probe, shares)) = self._script, next(iter(notes.items()))
-        for name, (_, other, _) in notes.items():
-            if probe and other and not Probe(*probe).matches(Probe(*other)):
-                raise UserError(
-                    f"{name} and {main} have loaded different examples for step {self.step}: give "
-                    "all workers the same files, and draw splits from the global random generators"
-                )
-        if shares and len(notes) > 1:
-            script.share_variables()
-        if others := [name for name, note in notes.items() if note[0] != generators]:
-            states = script.exchange("the comparison of the generators", script.generators.get())
-            script.generators.set(next(iter(states.values())))
-            if not self._warned:
-                self._warned = True
-                log.warning(
-                    f"{others[0]} had drawn other random numbers than {main} by step {self.step}, so "
-                    "the result is not reproducible; all workers go on with those of the main worker"
-                )
+    def _compare(self, notes: dict[str, Any]) -> bool:
+        if not all(notes.values()):
+            return True
+        joined = {name: joined_at for name, (joined_at, _) in notes.items()}
+        first = oldest(joined)
+        others = [name for name, (_, probe) in notes.items() if not probe.matches(notes[first][1])]
+        for name in others:
+            reason = (
+                f"{name} and {first} have loaded different examples for step {self.step}: give all "
+                "workers the same files, draw from the global random generators, and call "
+                "run.barrier() first if the main worker alone has drawn from them"
+            )
+            self._script.workers.settle(joined, first, name, reason)
+        return not others
+
+
+def _extend_to_zero(values: range) -> tuple[range, int]:
+    """Return a range that starts as near 0 as possible, and the index of the first value in it.
+
+    A script that resumes from its own checkpoint loops over ``range(3, 8)`` in a worker that starts
+    late, while the others loop over ``range(8)``. Epoch 5 must have the same index in both.
+    """
+    if values.start < 0 or values.step < 0:
+        return values, 0
+    first, start = divmod(values.start, values.step)
+    return range(start, values.stop, values.step), first
 
 
 class _Numbers:

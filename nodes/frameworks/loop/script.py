@@ -7,42 +7,58 @@ and the iteration of each open loop, so earlier places have smaller positions.
 
 For example, a script calls ``prepare`` and then runs a loop over epochs, with a loop over steps inside.
 The start of step 40 of epoch 3 has the position (1, 3, 0, 40). A worker that must join there starts the
-outer loop at epoch 3, and executes the code that opens that epoch, with the random numbers and the
-small variables that the others had. It starts the inner loop at step 40, and only then loads the saved
-state. So the opening code has its effect on what is not saved, such as a resampled dataset, but not a
-second time on what is saved, such as a scheduler.
+outer loop at epoch 3, and executes the code that opens that epoch. It starts the inner loop at step 40,
+and only then loads the saved state. So the opening code has its effect on what is not saved, such as a
+resampled dataset, but not a second time on what is saved, such as a scheduler.
 
-The state is saved only at a *boundary*: at the first ``prepare``, and after a step. Between two passes
-over the data, a worker could not learn the state of a data loader's own generator.
+The opening code gets the random numbers that the others had, because the generators are seeded from the
+position. It also sees the small parts of the state as they were then, from a *mark*. If it needs more,
+as when a large model labels the epoch's data, the worker fails the admission check. It then joins at
+the start of an epoch, such as (1, 4), where it loads the whole state before the opening code.
+
+The state is saved only at a *boundary*: at the first ``prepare``, before an epoch, and after a step.
 """
 
 from __future__ import annotations
 
 import contextlib
-import time
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.data import BatchSource
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Group, LocalGroup, Total
-from nodes.frameworks.loop.drift import TIME_SHARE, Drift
-from nodes.frameworks.state import Framework, Generators, ScriptState, Snapshot, decode, encode
-from nodes.frameworks.state.frames import Changed
+from nodes.frameworks.group import Group, LocalGroup, Place
+from nodes.frameworks.loop.drift import Drift
+from nodes.frameworks.loop.main_worker import MainWorker
+from nodes.frameworks.loop.workers import NEWCOMER, Workers
+from nodes.frameworks.state import (
+    Framework,
+    Generators,
+    ScriptState,
+    Snapshot,
+    decode,
+    encode,
+    suspects,
+)
 from nodes.frameworks.worker import current_group
 from paramserver.errors import UserError
+
+log = logging.getLogger(__name__)
 
 Position = tuple[int, ...]
 
 END = 1 << 62
 """The iteration in the position that follows a loop."""
-EXCHANGE_SECONDS = 0.002
-"""About the time that a collective without arrays takes."""
 MAX_ENDED_LOOPS = 16
-"""The number of ended loops for which the state of the random generators at their end is kept."""
+"""The number of ended loops whose marks are kept."""
+EPOCH_MARK_BYTES = 32 << 20
+"""The most bytes of objects and variables in the mark at the start of an epoch."""
+MARK_BYTES = 1 << 20
+"""The most bytes of variables in the mark at the end of a loop, or at a barrier."""
 
 
 @dataclass(eq=False)
@@ -52,7 +68,9 @@ class Loop:
     Attributes:
         position: The loop's position, without an iteration.
         index: The current iteration. If the loop is skipped, it is `END`.
+        length: The iteration at which the loop will end, if that is known.
         children: The number of loops that have begun in the current iteration.
+        broadcasts: The number of broadcasts and barriers since the latest of those loops.
         source: The data of a loop over steps.
         can_grow: True once a loop over a range has run to its end. If the run is resumed with a longer
             range, the loop goes on from there.
@@ -60,7 +78,9 @@ class Loop:
 
     position: Position
     index: int = 0
+    length: int | None = None
     children: int = 0
+    broadcasts: int = 0
     source: BatchSource | None = None
     can_grow: bool = False
 
@@ -74,25 +94,30 @@ class Counters:
         epochs: The number of finished epochs, over all loops.
         epoch_sums: For each metric of the current epoch, its weighted sum and the sum of the weights.
         phases: The state of each `Run`, by the position of its ``prepare``.
-        marks: The random generators and simple variables at places that a joining worker passes.
+        marks: What a joining worker needs at the places that it passes: the small parts of the state,
+            or the result of a broadcast.
+        admitted: The `Group.members` that have passed the admission check.
     """
 
     steps: int = 0
     epochs: int = 0
     epoch_sums: dict[str, tuple[float, float]] = field(default_factory=dict)
     phases: dict[Position, dict[str, Any]] = field(default_factory=dict)
-    marks: dict[Position, Any] = field(default_factory=dict)
+    marks: dict[Position, bytes] = field(default_factory=dict)
+    admitted: list[str] = field(default_factory=list)
 
 
 class Script:
     """The state of this process's script, which all its calls of ``prepare`` share.
 
     Attributes:
-        group: The workers with which this one trains. While it catches up, it is alone.
+        workers: The workers with which this one trains.
+        main: The main worker's role.
         is_local: True if there are no other workers, because the script was started with ``python``.
         settings: The run's settings, or None without a run.
         loops: The open loops, outermost first, after one entry for the script itself.
-        has_skipped: True from the first skipped loop until this worker has caught up.
+        skipped_steps: The number of steps that the run had taken when this worker joined.
+        compares_microbatch: True if the admitted workers repeat the admission check in the next step.
         saved_source: The position in the data at which this worker has joined.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
         before_save: Brings what is not in the state, such as sparse tables, to the state's step.
@@ -101,24 +126,28 @@ class Script:
     def __init__(self, framework: Framework) -> None:
         self.framework, self.generators = framework, Generators(framework)
         self.state, self.progress = ScriptState(framework), Counters()
-        self._group: Group = current_group() or LocalGroup()
-        self.group: Group = self._group
+        self._group: Group = (group := current_group()) or LocalGroup()
+        self._is_saved = group is not None
+        self.workers = Workers(self._group, framework)
+        self.main = MainWorker(self._group, self.workers, self.state)
         self.is_local = isinstance(self._group, LocalGroup)
         self.settings = self._group.settings
-        self.loops, self.has_skipped = [Loop(())], False
+        self.loops = [Loop(())]
+        self.skipped_steps = 0
+        self.compares_microbatch = False
+        self._phase_position: Position = ()
         self._position: Position | None = None
         self._snapshot: Snapshot | None = None
         self._target: Position = ()
-        self._drift, self._kind = Drift(self.state, framework, self.exchange), ""
+        self._drift, self._kind = Drift(self.state, self.workers), ""
         self.saved_source: Any = None
-        self._shares_at = 0.0
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
         self.before_save: Callable[[], None] = lambda: None
 
     @property
-    def is_main(self) -> bool:
-        """True if this worker is the main one, and is not repeating code that has already run."""
-        return self._group.is_main and not self.has_skipped
+    def group(self) -> Group:
+        """The group in which this worker trains. While it catches up, it is alone."""
+        return self.workers.group
 
     @property
     def is_catching_up(self) -> bool:
@@ -144,21 +173,28 @@ class Script:
             self._group.at_exit(self._save)
             if (path := self._group.join(description)) is not None:
                 self._snapshot = Snapshot(path, self.framework)
-                self._target, self.group = self._snapshot.loop["position"], LocalGroup()
+                self._target, self.workers.group = self._snapshot.loop["position"], LocalGroup()
                 self.progress = Counters(**self._snapshot.loop["progress"])
-        position = self._next_position()
-        phase = self.progress.phases.setdefault(position, phase)
+        position = self._phase_position = self._next_position()
+        phases = self.progress.phases
+        phase = phases.setdefault(position, phase | {"seeds": self.generators.new_seeds()})
+        self.main.in_setup = True
+        self.main.is_repeating &= position != max(phases)
         if self._snapshot is not None and position != self._target:
             self.state.load(self._snapshot, final=False)
         if is_first:
-            self.boundary(position)
+            self.boundary(position, "prepare")
         return phase
 
+    def _iteration(self) -> Position:
+        """Return the position of the innermost loop's current iteration."""
+        loop = self.loops[-1]
+        return (*loop.position, loop.index) if len(self.loops) > 1 else ()
+
     def _next_position(self) -> Position:
-        parent = self.loops[-1]
-        parent.children += 1
-        prefix = (*parent.position, parent.index) if len(self.loops) > 1 else ()
-        position = (*prefix, parent.children - 1)
+        position = (*self._iteration(), self.loops[-1].children)
+        self.loops[-1].children += 1
+        self.loops[-1].broadcasts = 0
         if self.is_catching_up and position > self._target:
             raise UserError(
                 "this worker did not come to the loop in which the run's state was saved. The script "
@@ -170,19 +206,19 @@ class Script:
     # Loops
 
     @contextlib.contextmanager
-    def open_loop(self) -> Iterator[Loop]:
-        """Begin a loop. If this worker is catching up, its index is the iteration to continue with."""
-        while (
-            self.loops[-1].source is not None
-        ):  # the script has left that loop, but kept its iterator
+    def open_loop(self, first: int = 0) -> Iterator[Loop]:
+        """Begin a loop at iteration ``first`` or, to catch up, at the iteration to continue with."""
+        # The script may have left a loop over steps, but kept its iterator.
+        while self.loops[-1].source is not None:
             self.loops.pop()
-        loop = Loop(self._next_position())
+        loop = Loop(self._next_position(), first)
         if len(self.loops) == 1:
-            self.state.begin_loop()
+            self.share_state()
+            self.state.end_setup()
         if self.is_catching_up:
             depth = len(loop.position)
             loop.index = self._target[depth] if self._target[:depth] == loop.position else END
-            self.has_skipped |= loop.index > 0
+            self.main.is_repeating = loop.index == END
         self.loops.append(loop)
         try:
             yield loop
@@ -200,9 +236,11 @@ class Script:
                 # The code that follows may need the variables that the loop has set.
                 self.state.load(self._snapshot, final=False)
             self.mark(end)
+            self.seed(end)
             return
         self._forget(loop.position)
         self.mark(end)
+        self.seed(end)
         for position in [one for one in marks if one[-1] == END][:-MAX_ENDED_LOOPS]:
             del marks[position]
         self._position = (*loop.position, loop.index) if loop.can_grow else end
@@ -221,43 +259,132 @@ class Script:
             )
         del self.loops[self.loops.index(loop) + 1 :]
         self._forget((*loop.position, loop.index))
-        loop.index, loop.children = loop.index + 1, 0
+        loop.index += 1
+        loop.children = loop.broadcasts = 0
 
-    def mark(self, position: Position, needed: Changed | None = None) -> None:
-        """Remember the generators and some variables here, or restore them to catch up.
+    def seed(self, position: Position) -> None:
+        """Seed the global generators for the code that follows a position.
 
-        These are the simple values in ``run.state``, and those ``needed`` variables that are small.
+        The seeds depend on the generators' state at the latest ``prepare``, and on the position within
+        that phase. They do not depend on what a worker has drawn since, or has skipped.
         """
-        variables, marks = self.state.variables, self.progress.marks
+        seeds = self.progress.phases[self._phase_position]["seeds"]
+        self.generators.seed(seeds.derive(position[0] - self._phase_position[0], *position[1:]))
+
+    def mark(self, position: Position, *, opens_epoch: bool = False) -> None:
+        """Remember the small parts of the state at a position, or restore them to catch up."""
+        marks = self.progress.marks
+        if self.is_catching_up:
+            if position in marks:
+                self.state.load_values(marks[position], strict=False)
+        elif self._is_saved:
+            limit = EPOCH_MARK_BYTES if opens_epoch else MARK_BYTES
+            marks[position] = self.state.pack_small(limit, with_objects=opens_epoch)
+
+    # The main worker's decisions. All workers must call these methods at the same place.
+
+    @property
+    def is_main(self) -> bool:
+        """True in the main worker. This is for an adapter's own use; see `read_is_main`."""
+        return self.main.is_main
+
+    def read_is_main(self) -> bool:
+        """Return `is_main` to the user's script; see `MainWorker`."""
+        return self.main.read_is_main()
+
+    def exchange(self, label: str, value: Any) -> dict[str, Any]:
+        """Return every worker's small ``value`` by the worker's name."""
+        return self.workers.exchange(label, value)
+
+    def from_main(self, label: str, value: Any) -> Any:
+        """Return the ``value`` of the main worker or, while there is none, of the oldest one."""
+        if self.workers.is_alone:
+            return value
+        data = self.main.from_main(label, partial(encode, value, self.framework))
+        return decode(data, self.framework)
+
+    def share_state(self) -> None:
+        """Give all workers the main worker's ``run.state``, and its plain objects' attributes."""
+        self.main.share_state()
+
+    def broadcast(self, value: Any) -> Any:
+        """Return a copy of the main worker's ``value``, and record it for workers that catch up."""
+        position, marks = self._next_broadcast(), self.progress.marks
         if not self.is_catching_up:
-            simple = {k: v for k, v in variables.items() if isinstance(v, int | float | str)}
-            marks[position] = (
-                self.generators.get(),
-                simple,
-                needed and self.state.pack_variables(needed)[0],
+            produce = partial(encode, value, self.framework, "the value of run.broadcast()")
+            marks[position] = self.main.decide("run.broadcast()", produce)
+        elif position not in marks:
+            raise UserError(
+                "this worker calls run.broadcast() where the run did not: the script must make the "
+                "same calls whenever it starts, and not only if run.is_main"
             )
-        elif position in marks:
-            self.generators.set(marks[position][0])
-            for name, value in marks[position][1].items():
-                variables[name] = value
-            self.state.load_variables(marks[position][2] or ())
+        self.seed(position)
+        return decode(marks[position], self.framework)
+
+    def barrier(self) -> None:
+        """Wait for all workers, and take the main worker's variables, or recorded ones to catch up."""
+        position = (*self._next_broadcast(), 0)  # no broadcast has this position
+        if not self.is_catching_up:
+            self.share_state()
+            self.main.decide("run.barrier()", bytes)
+        if self.loops[-1].source is None:  # no worker catches up through a step
+            self.mark(position)
+        self.seed(position)
+
+    def _next_broadcast(self) -> Position:
+        """Return the position of a broadcast, which follows the end of the latest loop."""
+        loop = self.loops[-1]
+        loop.broadcasts += 1
+        return (*self._iteration(), loop.children - 1, END, loop.broadcasts)
+
+    # Admission
+
+    @property
+    def has_newcomers(self) -> bool:
+        """True in all workers from the boundary at which one joins until the end of the next step."""
+        return not set(self.group.members) <= set(self.progress.admitted)
+
+    def admit(self) -> None:
+        """Count all workers as members, after a step in which they were compared."""
+        self.progress.admitted = list(self.group.members)
+        self.workers.joined_at = self.skipped_steps
+        self.group.confirm()
+
+    def compare(self, *, always: bool = False) -> bool:
+        """Check that the workers have the same objects; see `Drift.check`."""
+        is_alone = self.workers.is_alone
+        return not is_alone and self._drift.check(self._kind, self.progress.steps, always=always)
 
     # Boundaries
 
-    def boundary(self, position: Position, *, checkpoint: bool = False) -> None:
+    def boundary(
+        self, position: Position, place: Place = "step", *, checkpoint: bool = False
+    ) -> None:
         """Pass a place at which the state is complete. A worker that catches up may arrive here."""
         self._position = position
         if not self.is_catching_up:
-            self.group.boundary(self._save, checkpoint=checkpoint)
+            self.group.boundary(self._save, checkpoint=checkpoint, place=place)
         elif position == self._target:
             self._arrive()
 
     def _arrive(self) -> None:
         assert self._snapshot is not None
+        saved = self._snapshot.loop
         self.state.load(self._snapshot, final=True)
-        self.saved_source = self._snapshot.loop["source"]
-        self._snapshot, self.group, self.has_skipped = None, self._group, False
+        self._snapshot, self.saved_source = None, saved["source"]
+        self.skipped_steps = self.progress.steps
+        self.main.is_repeating = False
+        self.main.in_setup &= not self.progress.phases[self._phase_position]["step"]
+        self.workers.group = self._group
         self._group.arrive()
+        if not self.workers.is_alone:
+            self.workers.joined_at = NEWCOMER
+            return
+        # A resumed run has no member with which this worker could be compared.
+        self.admit()
+        advice = suspects.advice(saved["suspects"], suspects.fingerprints(self.state))
+        if advice and self.skipped_steps:
+            log.warning(f"the script may not continue as it would have without the resume{advice}")
 
     def _save(self, path: Path) -> None:
         if self.is_catching_up:
@@ -270,46 +397,9 @@ class Script:
             "position": self._position,
             "progress": vars(self.progress),
             "in_loop": len(self.loops) > 1,
+            "suspects": suspects.fingerprints(self.state),
         }
         self.state.save(path, tree | {"source": source.state() if source is not None else None})
-
-    def compare(self, *, always: bool = False) -> None:
-        """Check that the workers have the same state; see `Drift.check`."""
-        if not isinstance(self.group, LocalGroup):
-            self.share_variables()
-            self._drift.check(self.group, self._kind, self.progress.steps, always=always)
-
-    @property
-    def wants_to_share(self) -> bool:
-        """True if this worker has variables for `share_variables`, which may take `TIME_SHARE`."""
-        return bool(self.state.unshared) and time.monotonic() > self._shares_at
-
-    def share_variables(self) -> None:
-        """Give all workers the variables that the main worker has changed under ``if run.is_main``.
-
-        Its successor needs them. Without the best loss, it would overwrite the best model.
-        """
-        started, state, own, large = time.monotonic(), self.state, None, list[str]()
-        if state.unshared:
-            own, large = state.pack_variables(state.unshared)
-            state.unshared.clear()
-            self._shares_at = started + (time.monotonic() - started + EXCHANGE_SECONDS) / TIME_SHARE
-        workers = self.exchange("the variables of the main worker", own)
-        if large and len(workers) > 1:
-            raise UserError(
-                f"only the main worker has changed {large[0]}, which is too large to pass on to its "
-                "successors: change it in all workers, not under run.is_main"
-            )
-        for packed in workers.values():
-            if packed and own is None:
-                state.load_variables(packed)
-
-    def exchange(self, label: str, value: Any) -> dict[str, Any]:
-        """Return every worker's ``value`` by the worker's name, with the main worker first."""
-        collective = self.group.begin(label, 1, (), encode(value, self.framework))
-        while not isinstance(total := collective.next(), Total):
-            collective.finish([b""], 0)
-        return {name: decode(note, self.framework) for name, note in total.workers.items()}
 
 
 script_of = cache(Script)

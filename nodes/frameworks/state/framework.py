@@ -160,6 +160,22 @@ def is_generator(value: object) -> bool:
     )
 
 
+class Seeds(NamedTuple):
+    """A seed of 63 bits for each global generator.
+
+    They are separate, so that a generator stays reproducible if the script has seeded only that one.
+    """
+
+    python: int
+    numpy: int
+    framework: int
+
+    def derive(self, *keys: int) -> Seeds:
+        """Return independent seeds for a position."""
+        data = repr(keys).encode()
+        return Seeds(*(xxhash.xxh3_64_intdigest(data, seed) >> 1 for seed in self))
+
+
 class Generators:
     """The global random generators of Python, NumPy and a framework."""
 
@@ -177,11 +193,12 @@ class Generators:
         np.random.set_state(tree[1])
         self._framework.set_generators(tree[2])
 
-    def seed(self, seed: int, own: Sequence[Any] = ()) -> None:
-        """Seed them and the script's ``own`` generators with a number of at most 63 bits."""
-        random.seed(seed)
-        np.random.seed(seed % (1 << 32))
-        self._framework.seed_generators(seed)
+    def seed(self, seed: int | Seeds, own: Sequence[Any] = ()) -> None:
+        """Seed them and the script's ``own`` generators with numbers of at most 63 bits."""
+        seeds = seed if isinstance(seed, Seeds) else Seeds(seed, seed, seed)
+        random.seed(seeds.python)
+        np.random.seed(seeds.numpy % (1 << 32))
+        self._framework.seed_generators(seed := seeds.framework)
         for number, one in enumerate(own, 1):
             if isinstance(one, np.random.Generator):
                 one.bit_generator.state = type(one.bit_generator)(seed + number).state
@@ -189,7 +206,7 @@ class Generators:
                 (getattr(one, "manual_seed", None) or one.seed)((seed + number) % (1 << 32))
 
     @contextlib.contextmanager
-    def seeded(self, seed: int, own: Sequence[Any] = ()) -> Iterator[None]:
+    def seeded(self, seed: int | Seeds, own: Sequence[Any] = ()) -> Iterator[None]:
         """Seed them and the script's ``own`` generators for a block, and restore them afterward."""
         before, states = self.get(), [self._framework.capture(one) for one in own]
         self.seed(seed, own)
@@ -201,9 +218,12 @@ class Generators:
                 assert state is not None
                 self._framework.restore(*state, one)
 
-    def checksum(self) -> int:
-        """Return a 63-bit hash of their state. It omits accelerators, which not every worker has."""
+    def new_seeds(self) -> Seeds:
+        """Return a hash of each one's state. It omits accelerators, which not every worker has."""
         python, numpy, own = self.get()
-        parts = [np.asarray(value).tobytes() for value in numpy["state"].values()]
-        parts += [b"%d" % hash(python[1]), own.get("cpu", b"")]
-        return xxhash.xxh3_64_intdigest(b"".join(parts)) >> 1
+        states = (
+            b"%d" % hash(python[1]),
+            b"".join(np.asarray(value).tobytes() for value in numpy["state"].values()),
+            own.get("cpu", b""),
+        )
+        return Seeds(*(xxhash.xxh3_64_intdigest(state) >> 1 for state in states))

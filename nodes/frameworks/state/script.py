@@ -8,9 +8,17 @@ is stored once, as bytes, under a number. Tensors are written and read one at a 
 from __future__ import annotations
 
 import contextlib
-import functools
+import sys
 import weakref
-from collections.abc import Callable, Hashable, ItemsView, Iterator, Mapping, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from pathlib import Path
 from typing import Any
 
@@ -18,16 +26,24 @@ import msgpack
 import numpy as np
 import xxhash
 
-from nodes.frameworks.state.frames import MAX_ELEMENTS, Changed, FrameVariables, places_of
 from nodes.frameworks.state.framework import NUMPY, Bytes, Framework, Generators, Layout
-from nodes.frameworks.state.trees import Packer, Unpacker, decode, encode
+from nodes.frameworks.state.trees import (
+    CODE,
+    NAMESPACES,
+    Packer,
+    Unpacker,
+    decode,
+    encode,
+    package_of,
+    user_packages,
+)
+from nodes.frameworks.state.variables import MAX_ELEMENTS, Attributes, Variables, fingerprint
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
-_METADATA = {"paramserver.script_state": "1"}
+_METADATA = {"paramserver.script_state": "2"}
 """The format's version."""
-MAX_VARIABLE_BYTES = 32 << 20
-"""The most bytes that `ScriptState.pack_variables` returns."""
+_RUN_STATE = "run.state"
 _SAFETENSORS_TYPES = {
     **{
         f"{kind}{bits}": f"{kind[0].upper()}{bits}"
@@ -40,43 +56,6 @@ _SAFETENSORS_TYPES = {
     "float8_e4m3fn": "F8_E4M3",
     "float8_e5m2": "F8_E5M2",
 }
-
-
-class Variables:
-    """``run.state``: values that are saved with the run, as attributes or as items.
-
-    Assigning a value that cannot be saved raises `UserError`.
-    """
-
-    __slots__ = ("__dict__", "_first", "_framework")
-
-    def __init__(self, framework: Framework) -> None:
-        object.__setattr__(self, "_framework", framework)
-        object.__setattr__(self, "_first", {})  # the id of each name's first value
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        if vars(self).get(name) is not value:
-            Packer(self._framework, lambda *_: None).pack(value, f"run.state.{name}")
-        self._first.setdefault(name, id(value))
-        vars(self)[name] = value
-
-    __setitem__ = __setattr__
-
-    def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"run.state.{name} has no value: assign one before the loop")
-
-    def __getitem__(self, name: str) -> Any:
-        return vars(self)[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(vars(self))
-
-    def items(self) -> ItemsView[str, Any]:
-        """Return the names and values."""
-        return vars(self).items()
-
-    def __repr__(self) -> str:
-        return f"run.state({vars(self)})"
 
 
 class Snapshot:
@@ -107,20 +86,23 @@ class ScriptState:
     An object is identified by its place among the arguments of the script's calls of ``prepare()``,
     which every worker makes alike. Only the objects of the latest call are kept alive.
 
+    The state has two parts. The *objects*, such as models and optimizers, must be equal in all workers.
+    The *variables* are the entries of ``run.state`` and the `Attributes` of plain objects, for which
+    the main worker's values count. Both have names, such as "ResNet" or "Trainer.step".
+
     Attributes:
+        framework: Converts the tensors and objects.
         variables: ``run.state``.
-        unshared: The variables that only the main worker has changed; see `isolate_branch`.
     """
 
     def __init__(self, framework: Framework) -> None:
-        self.variables = Variables(framework)
-        self.unshared: Changed = {}
-        self._framework = framework
+        self.framework, self.variables = framework, Variables(framework)
         self._objects: dict[int, tuple[str, Callable[[], Any]]] = {}
         self._registrations = 0
         self._latest: dict[int, Any] = {}
+        self._plain: dict[str, Attributes] = {}
         self._frozen: dict[tuple[int, str], int] = {}
-        self._frames: FrameVariables | None = None
+        self._initial_ids: dict[str, int] = {}  # of the variables' values, when the loop began
 
     def register(self, objects: Sequence[object]) -> None:
         """Add the arguments of one ``prepare()``.
@@ -128,28 +110,60 @@ class ScriptState:
         Raises:
             UserError: Some of them cannot be saved. The message names them all.
         """
-        problems = []
+        plain = [self._attributes_of(one) for one in objects if self._is_plain(one)]
+        objects = [one for one in objects if not self._is_plain(one)]
+        problems, is_first = [], not self._registrations
         for value in objects:
-            label = self._framework.label(value)
+            label = self.framework.label(value)
             try:
-                node = Packer(self._framework, lambda *_: None).pack(value, label)
+                node = Packer(self.framework, lambda *_: None).pack(value, label)
                 if not isinstance(node, list) or node[0] == "code" or isinstance(value, tuple):
                     raise UserError(f"a {label} cannot be changed in place, so put it in run.state")
             except UserError as error:
                 problems.append(str(error))
         if problems:
             raise UserError(f"prepare() cannot save its arguments: {'; '.join(problems)}")
+        self._plain = _numbered([(type(one.owner).__name__, one) for one in plain])
         self._latest = {}
         for value in objects:
             self._registrations += 1
             known = {id(one): key for key, (_, one) in self._living().items()}
             key = known.get(id(value), self._registrations)
             self._latest[key] = value
-            self._objects.setdefault(key, (self._framework.label(value), _reference(value)))
-        if self._frames is None:
+            self._objects.setdefault(key, (self.framework.label(value), _reference(value)))
+        if is_first:
             # Only these are set up alike in every worker. Later ones may result from training.
             self._frozen = {key: self._checksum(tensor) for key, tensor in self._frozen_tensors()}
-            self._frames = FrameVariables(self._framework, self._sizes())
+
+    def _is_plain(self, value: Any) -> bool:
+        return (
+            hasattr(value, "__dict__")
+            and not isinstance(value, (*CODE, Mapping, list, tuple))
+            and not hasattr(type(value), "shape")  # as a tensor of any layout has
+            and self.framework.capture(value) is None
+        )
+
+    def _attributes_of(self, value: object) -> Attributes:
+        if isinstance(value, Attributes):
+            return value
+        if hasattr(value, "batch_sampler"):
+            raise UserError("pass a data loader to run.steps(), not to prepare()")
+        if type(value) not in NAMESPACES:
+            user_packages.add(package_of(type(value)))
+        return next((one for one in self._plain.values() if one.owner is value), Attributes(value))
+
+    def end_setup(self) -> None:
+        """Note the values and hooks of the script's set-up, since an outermost loop begins."""
+        self.framework.begin_loop()
+        for attributes in self._plain.values():
+            attributes.end_setup(self.framework, self._registered_ids())
+        self._initial_ids = {
+            f"{label}.{key}": id(value)
+            for label, namespace in self._namespaces().items()
+            for key, value in namespace.items()
+        }
+
+    # The state file
 
     def save(self, path: Path, loop: Any) -> None:
         """Write the state and the loop's own tree to a file.
@@ -158,7 +172,7 @@ class ScriptState:
             UserError: An object or ``run.state`` has come to hold something that cannot be saved.
             NotReady: The file cannot be written.
         """
-        framework = self._framework
+        framework = self.framework
         tensors: dict[str, Any] = {}
         stored: dict[Hashable, str | int] = {
             framework.address(tensor): self._frozen[key]
@@ -173,17 +187,13 @@ class ScriptState:
                 tensors[name] = tensor
             return stored[address]
 
-        packer, first = Packer(framework, store, identities=True), self.variables._first
+        packer = Packer(framework, store, identities=True)
         tree = {
             "objects": [
                 [key, label, key in self._latest, packer.pack(value, label)]
                 for key, (label, value) in self._living().items()
             ],
-            "variables": [
-                [name, packer.pack(value, f"run.state.{name}"), first.get(name) == id(value)]
-                for name, value in vars(self.variables).items()
-            ],
-            "frames": self._frames.pack(packer, self._sizes()) if self._frames else [],
+            "variables": self._pack(packer, self.named_variables()),
             "generators": encode(Generators(framework).get(), framework),
             "loop": encode(loop, framework),
             "format": framework.format,
@@ -217,7 +227,7 @@ class ScriptState:
             return None
 
         tree, living = snapshot.tree, self._living()
-        unpacker = Unpacker(self._framework, fetch, [value for _, value in living.values()])
+        unpacker = Unpacker(self.framework, fetch, self.registered())
         unpacker.is_final = final
         saved = {key: label for key, label, latest, _ in tree["objects"] if latest}
         own = {key: living[key][0] for key in self._latest}
@@ -231,102 +241,145 @@ class ScriptState:
             if key in living:
                 with tolerate:
                     unpacker.unpack(node, living[key][1], label)
-        values = vars(self.variables)
-        for name, node, same in tree["variables"]:
-            if final or values.get(name) is None:
-                with tolerate:
-                    label = f"run.state.{name}"
-                    values[name] = unpacker.unpack(node, values.get(name), label, overwrite=same)
-        if self._frames:
-            self._frames.load(tree["frames"], unpacker, final=final)
+        for name, node, in_place in tree["variables"]:
+            with tolerate:
+                self._load_variable(unpacker, name, node, in_place=in_place, replace=final)
         if final:
-            Generators(self._framework).set(decode(tree["generators"], self._framework))
+            names = [_split_name(name) for name, _, _ in tree["variables"]]
+            for label, attributes in self._plain.items():
+                attributes.reset_scalars(keep=[key for owner, key in names if owner == label])
+            Generators(self.framework).set(decode(tree["generators"], self.framework))
+
+    def _pack(self, packer: Packer, values: Mapping[str, Any]) -> list[Any]:
+        """Return the name and node of each value, and False if the script has rebound the name."""
+        return [
+            [name, packer.pack(value, name), self._initial_ids.get(name) == id(value)]
+            for name, value in values.items()
+        ]
+
+    def _load_variable(
+        self, unpacker: Unpacker, name: str, node: Any, *, in_place: bool, replace: bool = True
+    ) -> None:
+        label, key = _split_name(name)
+        if (namespace := self._namespaces().get(label)) is None:
+            raise UserError(f"the run's saved state has {name}, but prepare() got no {label} here")
+        if replace or namespace.get(key) is None:
+            namespace[key] = unpacker.unpack(node, namespace.get(key), name, overwrite=in_place)
+            if label in self._plain:
+                self._plain[label].include(key)
+
+    # Parts of the state, which workers compare and pass on
+
+    def named_objects(self) -> dict[str, Any]:
+        """Return the objects of the latest ``prepare()`` by name."""
+        return _numbered([(self._objects[key][0], one) for key, one in self._latest.items()])
+
+    def named_variables(self) -> dict[str, Any]:
+        """Return the variables by name."""
+        found = {f"{_RUN_STATE}.{key}": value for key, value in vars(self.variables).items()}
+        for label, attributes in self._plain.items():
+            for key in attributes.changed(self.framework, self._registered_ids()):
+                found[f"{label}.{key}"] = vars(attributes.owner)[key]
+        return found
 
     def checksums(self) -> dict[str, int]:
-        """Return a hash of each tensor and scalar in the latest objects and in ``run.state``.
+        """Return a hash of each tensor and scalar in `named_objects`.
 
         The keys are names such as "ResNet.layer1.weight". A tensor appears once, under its first name.
         """
         return {name: self._checksum(value) for name, value in self._leaves().items()}
 
-    def pack_values(self, names: Sequence[str]) -> tuple[bytes, list[Any]]:
-        """Return what `load_values` needs to adopt the values with these names in `checksums`."""
-        framework, leaves = self._framework, self._leaves()
-        tensors = [leaves[name] for name in names if framework.is_tensor(leaves[name])]
-        indices = {framework.address(tensor): index for index, tensor in enumerate(tensors)}
-        packer = Packer(
-            framework, lambda one, _: indices.get(framework.address(one)), identities=True
-        )
-        nodes = {label: packer.pack(root, label) for label, root in self._compared().items()}
-        return bytes(msgpack.packb(nodes)), tensors
+    def variable_checksums(self) -> dict[str, int | None]:
+        """Return a hash of each of the `named_variables`."""
+        variables = self.named_variables()
+        return {name: fingerprint(value, self.framework) for name, value in variables.items()}
 
-    def load_values(self, tree: bytes, read: Callable[[int], Bytes]) -> None:
-        """Adopt another worker's `pack_values`. ``read`` returns the bytes of one of its tensors."""
-        unpacker = Unpacker(
-            self._framework, lambda index, *_: None if index is None else read(index)
-        )
-        roots = self._compared()
-        for label, node in msgpack.unpackb(tree).items():
-            value = unpacker.unpack(node, roots.get(label), label)
-            if label.startswith("run.state."):
-                vars(self.variables)[label.removeprefix("run.state.")] = value
+    def pack_values(self, values: Mapping[str, Any], only: Iterable[str] | None = None) -> bytes:
+        """Serialize some of the `named_objects` and `named_variables` for `load_values`.
 
-    def begin_loop(self) -> None:
-        """Note the functions and hooks of the script's set-up, since an outermost loop begins."""
-        self._framework.begin_loop()
-        if self._frames:
-            self._frames.add_functions()
-
-    def pack_variables(self, variables: Changed) -> tuple[list[bytes], list[str]]:
-        """Return some variables for `load_variables`, and the names of those that are too large.
-
-        A variable is left out if it has no value or cannot be saved, or if it refers to the tensors of
-        a registered object: a copy would not be trained.
+        If ``only`` has names from `checksums`, the receiver keeps all other tensors as they are.
         """
-        framework, entries, large, left = self._framework, list[bytes](), [], MAX_VARIABLE_BYTES
+        framework, wanted = self.framework, None
+        if only is not None:
+            leaves = map(self._leaves().get, only)
+            wanted = {framework.address(one) for one in leaves if framework.is_tensor(one)}
+        tensors: list[Any] = []
+        indices: dict[Hashable, int] = {}
 
-        registered = functools.cache(self._sizes)
+        def store(tensor: Any, _: str) -> int | None:
+            address = framework.address(tensor)
+            if address not in indices and (wanted is None or address in wanted):
+                indices[address] = len(tensors)
+                tensors.append(framework.to_bytes(tensor).data)
+            return indices.get(address)
 
-        def store(tensor: Any, name: str) -> Any:
-            nonlocal left
-            if framework.address(tensor) in registered():
-                raise UserError(name)
-            if (left := left - framework.layout(tensor).size) < 0:
-                raise OverflowError(name)
-            return framework.to_bytes(tensor).data
+        entries = self._pack(Packer(framework, store, identities=True), values)
+        return bytes(msgpack.packb([entries, tensors]))
 
-        with places_of(list(variables)) as places:
-            for (key, in_place), place in zip(variables.items(), places, strict=True):
-                before = left
-                try:
-                    if place is not None and place[1] in place[0]:
-                        node = Packer(framework, store, limit=MAX_ELEMENTS).pack(
-                            place[0][place[1]], ""
-                        )
-                        entries.append(msgpack.packb([key, in_place, node]))
-                except (OverflowError, UserError) as error:
-                    large += [key[1][-1]] * isinstance(error, OverflowError)
-                    left = before
-        return entries, large
+    def pack_small(self, max_bytes: int, *, with_objects: bool) -> bytes:
+        """Return `pack_values` for as many variables, and objects other than optimizers, as fit."""
+        values = (self.named_objects() if with_objects else {}) | self.named_variables()
+        sizes = {}
+        for name, value in values.items():
+            if not hasattr(value, "param_groups"):
+                with contextlib.suppress(OverflowError):
+                    sizes[name] = sum(self._tensor_sizes(value, name, MAX_ELEMENTS).values())
+        chosen = set()
+        for name in sorted(sizes, key=sizes.__getitem__):
+            if (max_bytes := max_bytes - sizes[name]) >= 0:
+                chosen.add(name)
+        return self.pack_values({name: value for name, value in values.items() if name in chosen})
 
-    def load_variables(self, packed: Sequence[bytes]) -> None:
-        """Adopt the variables of another worker's `pack_variables`."""
-        entries = [msgpack.unpackb(entry) for entry in packed]
-        unpacker = Unpacker(self._framework, templates=[one for _, one in self._living().values()])
-        with places_of([key for key, _, _ in entries]) as places:
-            for (_, in_place, node), place in zip(entries, places, strict=True):
-                owner, name = place or ({}, "")
-                own = owner.get(name) if in_place else None
-                with contextlib.suppress(UserError):  # this worker cannot create the object
-                    if type(own) is list:  # whose items may be views of the data set
-                        own[:] = unpacker.unpack(node, None, name)
-                    else:
-                        owner[name] = unpacker.unpack(node, own, name)
+    def load_values(self, packed: bytes, *, strict: bool = True) -> None:
+        """Adopt the result of `pack_values`.
+
+        Raises:
+            UserError: ``strict`` is set, and an object or an entry of ``run.state`` cannot be loaded.
+                An attribute is skipped instead, since it may be an object of the main worker alone.
+        """
+        entries, tensors = msgpack.unpackb(packed)
+
+        def fetch(index: int | None, *_: object) -> Bytes | None:
+            return None if index is None else np.frombuffer(bytearray(tensors[index]), np.uint8)
+
+        objects, names = self.named_objects(), {name for name, _, _ in entries}
+        # Here a variable may still be another name for a model's tensor, as after `state_dict()`.
+        protected = self.tensor_addresses() if names.isdisjoint(objects) else ()
+        unpacker = Unpacker(self.framework, fetch, self.registered(), protected)
+        for name, node, in_place in entries:
+            try:
+                if name in objects:
+                    unpacker.unpack(node, objects[name], name)
+                else:
+                    self._load_variable(unpacker, name, node, in_place=in_place)
+            except UserError:
+                if strict and _split_name(name)[0] not in self._plain:
+                    raise
+
+    def registered(self) -> list[Any]:
+        """Return the objects of all calls of ``prepare()`` that are still alive, except plain ones."""
+        return [value for _, value in self._living().values()]
+
+    def tensor_addresses(self) -> Collection[Hashable]:
+        """Return the `Framework.address` of each tensor in the `registered` objects."""
+        return self._tensor_sizes(self.registered(), "prepare()")
+
+    def _tensor_sizes(self, value: Any, name: str, limit: int = sys.maxsize) -> dict[Hashable, int]:
+        framework, tensors = self.framework, list[Any]()
+        Packer(framework, lambda one, _: tensors.append(one), limit=limit).pack(value, name)
+        return {framework.address(tensor): framework.layout(tensor).size for tensor in tensors}
+
+    def _registered_ids(self) -> set[int]:
+        return {*map(id, self.registered()), *(id(one.owner) for one in self._plain.values())}
+
+    def _namespaces(self) -> dict[str, dict[str, Any]]:
+        plain = {label: vars(attributes.owner) for label, attributes in self._plain.items()}
+        return {_RUN_STATE: vars(self.variables)} | plain
 
     def _leaves(self) -> dict[str, Any]:
-        framework, found = self._framework, {}
+        framework, found = self.framework, {}
         seen: set[Hashable] = set()
-        for label, root in self._compared().items():
+        for label, root in self.named_objects().items():
             for name, value in Packer(framework, lambda *_: None).leaves(root, label):
                 key = framework.address(value) if framework.is_tensor(value) else name
                 if key not in seen:
@@ -334,13 +387,8 @@ class ScriptState:
                     found[name] = value
         return found
 
-    def _compared(self) -> dict[str, Any]:
-        """Return the latest objects and the variables by name."""
-        named = _numbered([(self._objects[key][0], one) for key, one in self._latest.items()])
-        return named | {f"run.state.{name}": one for name, one in vars(self.variables).items()}
-
     def _checksum(self, value: Any) -> int:
-        framework = self._framework
+        framework = self.framework
         content = framework.to_bytes(value).data if framework.is_tensor(value) else repr(value)
         return xxhash.xxh3_64_intdigest(content.encode() if isinstance(content, str) else content)
 
@@ -350,13 +398,13 @@ class ScriptState:
 
     def _frozen_tensors(self) -> Iterator[tuple[tuple[int, str], Any]]:
         for key, (_, value) in self._living().items():
-            yield from (((key, name), one) for name, one in self._framework.frozen(value).items())
+            yield from (((key, name), one) for name, one in self.framework.frozen(value).items())
 
-    def _sizes(self) -> dict[Hashable, int]:
-        """Return the size of each tensor of the registered objects, by its address."""
-        framework, tensors = self._framework, list[Any]()
-        Packer(framework, lambda one, _: tensors.append(one)).pack(self._living(), "")
-        return {framework.address(tensor): framework.layout(tensor).size for tensor in tensors}
+
+def _split_name(name: str) -> tuple[str, str]:
+    """Split a variable's name into its owner's label and its key, which may contain dots."""
+    label = _RUN_STATE if name.startswith(f"{_RUN_STATE}.") else name.partition(".")[0]
+    return label, name[len(label) + 1 :]
 
 
 def _reference(value: Any) -> Callable[[], Any]:

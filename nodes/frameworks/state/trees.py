@@ -19,7 +19,7 @@ import functools
 import sys
 import sysconfig
 import types
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path, PosixPath
 from typing import Any
 
@@ -33,7 +33,7 @@ CODE = (type, types.FunctionType, types.MethodType, functools.partial)
 _SCALARS = (type(None), bool, int, float, str, bytes)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque, bytearray)
 _MAPPINGS = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
-_NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
+NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
 _VALUES: dict[type, Callable[[Any], Sequence[Any]]] = {
     int: lambda value: (hex(value), 16),
     complex: lambda value: (value.real, value.imag),
@@ -42,11 +42,12 @@ _VALUES: dict[type, Callable[[Any], Sequence[Any]]] = {
     PosixPath: lambda value: (str(value),),
 }
 """The constructor's arguments for each immutable type that MessagePack lacks."""
-_KNOWN = {
-    cls.__name__: cls for cls in (*_SEQUENCES, *_MAPPINGS, *_NAMESPACES, *_VALUES, float, str)
-}
+_KNOWN = {cls.__name__: cls for cls in (*_SEQUENCES, *_MAPPINGS, *NAMESPACES, *_VALUES, float, str)}
 _ROOT = Path(__file__).parents[3]
 _LIBRARIES = (sysconfig.get_path("stdlib"), f"{_ROOT}/nodes/", f"{_ROOT}/paramserver/", "<frozen")
+
+user_packages = {"__main__"}
+"""The packages that count as the user's wherever they are: those of the script's plain objects."""
 
 
 @functools.cache
@@ -57,11 +58,16 @@ def is_user_file(path: str) -> bool:
     )
 
 
+def package_of(definition: Any) -> str:
+    """Return the top-level package or module that defines a class or function."""
+    return str(getattr(definition, "__module__", "")).partition(".")[0]
+
+
 def is_user_defined(definition: Any) -> bool:
-    """Return True for a class or function of the user's own code."""
+    """Return True for a class or function of the user's own code, also in an installed package."""
     name = getattr(definition, "__module__", None) or ""
     path = getattr(sys.modules.get(name), "__file__", None)
-    return name == "__main__" or (path is not None and is_user_file(path))
+    return package_of(definition) in user_packages or (path is not None and is_user_file(path))
 
 
 def _is_record(cls: type) -> bool:
@@ -69,7 +75,7 @@ def _is_record(cls: type) -> bool:
     simple = all(
         is_user_defined(base) and "__slots__" not in vars(base) for base in cls.__mro__[:-1]
     )
-    return cls in _NAMESPACES or dataclasses.is_dataclass(cls) or (simple and cls is not object)
+    return cls in NAMESPACES or dataclasses.is_dataclass(cls) or (simple and cls is not object)
 
 
 def _name(definition: Any) -> str:
@@ -199,6 +205,7 @@ class Unpacker:
             It returns the tensor's bytes, or None to keep the existing tensor. By default, the
             packer has stored the bytes themselves.
         templates: Objects that may be copied if an object of their class is missing.
+        protected: The addresses of tensors that must not be overwritten.
 
     Attributes:
         is_final: False if the script may yet add parts to the objects; see `Framework.extend`.
@@ -209,10 +216,11 @@ class Unpacker:
         framework: Framework,
         fetch: Callable[[Any, Any, str], Bytes | None] = _inline,
         templates: Sequence[object] = (),
+        protected: Collection[Hashable] = (),
     ) -> None:
         self._framework, self._fetch, self._templates = framework, fetch, templates
         self._done: dict[int, Any] = {}
-        self._taken: set[Hashable] = set()
+        self._taken = set(protected)
         self._overwrite = self.is_final = True
 
     def unpack(self, node: Any, into: Any, name: str, *, overwrite: bool | None = None) -> Any:

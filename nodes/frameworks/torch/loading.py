@@ -184,16 +184,14 @@ class _Sampled(BatchSource):
         self._predict, self._stateful = predict, None
         self._depth = loader.num_workers * (loader.prefetch_factor or 0)
         self._prefetcher = _persistent.get(loader)
-        # Persistent processes get their base seed in the first pass only.
-        self._draws_seed = self._prefetcher is None and loader._iterator is None
         self._last: _Indices | None = None
         self.keeps = not loader.num_workers and loader.collate_fn is not default_collate
 
     def state(self) -> Any:
-        return super().state(), self._draws_seed, self._last and self._last.probe(0)
+        return super().state(), self._last and self._last.probe(0)
 
     def restore(self, tree: Any) -> None:
-        position, self._draws_seed, probe = tree
+        position, probe = tree
         super().restore(position)
         if self._last is not None and not self._last.probe(0).matches(probe):
             raise self._mismatch(self._drawn)
@@ -227,14 +225,16 @@ class _Sampled(BatchSource):
         return Probe(examples.checksum, None)
 
     def _open(self) -> Iterator[StepExamples]:
-        """Use the sampler and the generators in the same order as PyTorch's iterators do."""
+        """Use the sampler and the generators in the same order as PyTorch's iterators do.
+
+        Unlike there, persistent processes draw a base seed in every pass. Otherwise the order of the
+        examples would depend on the pass in which this worker has joined.
+        """
         loader = self.data
         generator = loader.generator or torch.default_generator
-        if self._draws_seed:
-            sampler = iter(loader.batch_sampler)
+        sampler = iter(loader.batch_sampler)
         base = torch.Generator(generator.device).set_state(generator.get_state())
-        if self._draws_seed:
-            torch.empty((), dtype=torch.int64).random_(generator=generator)
+        torch.empty((), dtype=torch.int64).random_(generator=generator)
         if loader.num_workers:
             sampler = iter(loader.batch_sampler)
         if self._prefetcher is None:

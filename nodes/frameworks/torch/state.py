@@ -13,9 +13,9 @@ import numpy.typing as npt
 import torch
 
 from nodes.frameworks.state import Framework, Layout, is_generator
-from nodes.frameworks.state.frames import MIN_BYTES
 from nodes.frameworks.state.framework import LOCAL, Bytes
 from nodes.frameworks.state.trees import is_user_defined
+from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.row_sources import RunRows
 
@@ -226,7 +226,7 @@ def _is_data(value: Any, depth: int = 0) -> bool:
             depth < 3 and len(value) <= MAX_ENTRIES and all(_is_data(p, depth + 1) for p in parts)
         )
     if TORCH.is_tensor(value):
-        return getattr(value, "grad_fn", None) is None and value.nbytes <= MIN_BYTES
+        return getattr(value, "grad_fn", None) is None and value.nbytes <= MAX_ATTRIBUTE_BYTES
     if type(value) is str:
         return not os.path.isabs(value)
     return type(value) in _NUMBERS or isinstance(value, np.number) or is_generator(value)

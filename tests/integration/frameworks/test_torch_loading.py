@@ -11,6 +11,7 @@ from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
+from tests.integration.frameworks.torch_models import draw_seeded
 
 GENERATORS = Generators(TORCH)
 pytestmark = pytest.mark.filterwarnings(
@@ -77,8 +78,11 @@ CASES = [(name, {}) for name in LOADERS] + [
 @pytest.mark.parametrize(("name", "options"), CASES, ids=str)
 def test_the_batches_are_those_of_a_plain_loop_also_after_a_restore(name, options):
     with GENERATORS.seeded(0):
-        loader = LOADERS[name](**options)
-        plain = [[(batch.tolist(), torch.rand(1).item()) for batch in loader] for _ in range(3)]
+        loader = LOADERS[name](**options | {"persistent_workers": False})
+        plain = [
+            [(batch.tolist(), torch.rand(1).item()) for batch in draw_seeded(loader)]
+            for _ in range(3)
+        ]
     with GENERATORS.seeded(0):
         loader = LOADERS[name](**options)
         assert epoch(loader) == plain[0]

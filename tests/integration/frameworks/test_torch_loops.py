@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +18,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*is multi-threaded, use of fork
 
 
 def execute_alone(name: str, group: SavingGroup | None = None) -> Any:
-    """Run a pattern in a thread, so that the test's own variables are not part of its state."""
-    with new_script(group), ThreadPoolExecutor(1) as pool:
-        return pool.submit(execute, name, paramserver.torch.prepare).result()
+    with new_script(group):
+        return execute(name, paramserver.torch.prepare)
 
 
 @pytest.mark.parametrize("name", [*PATTERNS, "compiled"])
@@ -54,11 +52,16 @@ def test_a_step_of_several_batches_splits_each_of_them(workers: int, tmp_path: P
             data = torch.utils.data.DataLoader(range(25), 4, num_workers=workers)
             loop = run.steps(data, accumulate=2, start=1)
             assert len(loop) == 3
-            return [(i, [x.tolist() for x in batch]) for i, batch in enumerate(loop)]
+            found = []
+            for batch in loop:
+                for x in batch:
+                    run.output(x.tolist())
+                found.append((batch.index, batch.outputs))
+            return found
 
     group = SavingGroup(tmp_path)
     second = [[16, 17], [18, 19], [20, 21], [22, 23]]
-    expected = [(0, [[8, 9], [10, 11], [12, 13], [14, 15]]), (1, second), (2, [[24]])]
+    expected = [(1, [[8, 9], [10, 11], [12, 13], [14, 15]]), (2, second), (3, [[24]])]
     assert steps(group) == expected
     assert steps(SavingGroup(start=group.saved[1])) == expected[1:]
 
@@ -66,7 +69,7 @@ def test_a_step_of_several_batches_splits_each_of_them(workers: int, tmp_path: P
 def test_a_finished_run_goes_on_with_its_loaders_generator(tmp_path: Path) -> None:
     def script(epochs: int) -> list[int]:
         data = DataLoader(range(8), 8, shuffle=True, generator=torch.Generator().manual_seed(0))
-        run, order = paramserver.torch.prepare(torch.nn.Linear(1, 1)), []
+        run = paramserver.torch.prepare(torch.nn.Linear(1, 1), data.generator, order := [])
         for _ in run.epochs(epochs):
             for batch in run.steps(data):
                 for rows in batch:
@@ -76,8 +79,8 @@ def test_a_finished_run_goes_on_with_its_loaders_generator(tmp_path: Path) -> No
         return order
 
     def execute(epochs: int, start: Path | None = None) -> list[int]:
-        with new_script(SavingGroup(start=start)), ThreadPoolExecutor(1) as pool:
-            return pool.submit(script, epochs).result()
+        with new_script(SavingGroup(start=start)):
+            return script(epochs)
 
     execute(1)
     assert execute(2, tmp_path / "1") == execute(3)[:16]

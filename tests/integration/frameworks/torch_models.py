@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -14,6 +16,9 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
+from nodes.frameworks.loop.script import END
+from nodes.frameworks.state import Generators
+from nodes.frameworks.torch.state import TORCH
 from tests.harness.gate import gate
 
 SEED, PADDING = 3, -100
@@ -98,11 +103,23 @@ def build(create: Callable[[], Problem]) -> Problem:
     return create()
 
 
+def draw_seeded(data: Any) -> Iterator[Any]:
+    """Iterate over data with the seeds under which a run draws each batch."""
+    generators, batches = Generators(TORCH), itertools.chain(data)
+    seeds = generators.new_seeds()
+    for index in itertools.count():
+        with generators.seeded(seeds.derive(index)):
+            batch = next(batches, None)
+        if batch is None:
+            return
+        yield batch
+
+
 class PlainBatch:
     """A whole batch, or its consecutive parts, in place of a run's batch."""
 
     def __init__(self, run: PlainRun, batch: Any) -> None:
-        self._run, self._batch = run, batch
+        self._run, self._batch, self.index = run, batch, run.index
         self.size = len(batch if isinstance(batch, torch.Tensor) else batch[0])
 
     def __iter__(self) -> Iterator[Any]:
@@ -120,7 +137,8 @@ class PlainRun:
     """The oracle, which has the interface of a run but only does what a plain script would do.
 
     It computes each batch as a whole. Only for a model with BatchNorm, whose result depends on the
-    parts, does it accumulate the gradients of the microbatches.
+    parts, does it accumulate the gradients of the microbatches. It seeds the global generators at the
+    places at which a run does, so that both shuffle alike.
     """
 
     is_main = True
@@ -132,16 +150,41 @@ class PlainRun:
         has_statistics = any(isinstance(layer, nn.modules.batchnorm._NormBase) for layer in layers)
         self.parts = microbatches if has_statistics else 1
         self.state, self.step, self.share, self.metrics = SimpleNamespace(), 0, 1.0, {}
+        self._generators = Generators(TORCH)
+        self._seeds = self._generators.new_seeds()
+        self._next_loop, self.index = [1], 0
 
-    def epochs(self, epochs: int | range) -> range:
-        return range(epochs) if isinstance(epochs, int) else epochs
+    @contextlib.contextmanager
+    def _loop(self) -> Iterator[list[int]]:
+        """Yield the position of a new loop."""
+        position = self._next_loop
+        try:
+            yield position
+        finally:
+            self._next_loop = [*position[:-1], position[-1] + 1]
+            self._seed(*position, END)
+
+    def _seed(self, *position: int) -> None:
+        self._generators.seed(self._seeds.derive(*position))
+
+    def epochs(self, epochs: int | range) -> Iterator[int]:
+        with self._loop() as position:
+            for epoch in range(epochs) if isinstance(epochs, int) else epochs:
+                self._next_loop = [*position, epoch, 0]
+                self._seed(*position, epoch)
+                yield epoch
 
     def steps(self, data: Any) -> Iterator[Any]:
-        for batch in range(data) if isinstance(data, int) else data:
-            try:
-                yield batch if isinstance(data, int | range) else self.split(batch)
-            finally:
-                self.step += 1
+        data = range(data) if isinstance(data, int) else data
+        with self._loop() as position:
+            self._seed(*position)
+            for index, batch in enumerate(draw_seeded(data)):
+                self.index = index
+                self._seed(*position, index)
+                try:
+                    yield batch if isinstance(data, range) else self.split(batch)
+                finally:
+                    self.step += 1
 
     def split(self, batch: Any) -> PlainBatch:
         return PlainBatch(self, batch)
@@ -174,7 +217,7 @@ def train_elastic(problem: Problem, prepare: Any = None, **options: Any) -> list
     model, optimizer, losses = problem.model, problem.optimizer, []
     schedulers = [problem.scheduler] if problem.scheduler else []
     run = (prepare or paramserver.torch.prepare)(
-        model, optimizer, *schedulers, microbatches=problem.microbatches, **options
+        model, optimizer, *schedulers, losses, microbatches=problem.microbatches, **options
     )
     for _ in run.epochs(problem.epochs):
         for batch in run.steps(problem.loader):

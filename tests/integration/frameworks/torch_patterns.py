@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -75,14 +76,20 @@ def classify(model: Any, batch: Any) -> torch.Tensor:
 
 
 def fit(
-    run: Any, model: Any, optimizer: Any, data: Any, epochs: int = 2, loss: Any = classify
+    run: Any,
+    model: Any,
+    optimizer: Any,
+    data: Any,
+    epochs: int = 2,
+    loss: Any = classify,
+    weight: Any = None,
 ) -> Any:
-    """Run the most ordinary loop, and return the model's state."""
+    """Run the most ordinary loop, and return the model's state. ``weight`` takes the labels."""
     for _ in run.epochs(epochs):
         for batch in run.steps(data):
             optimizer.zero_grad()
             for microbatch in batch:
-                run.backward(loss(model, microbatch))
+                run.backward(loss(model, microbatch), weight=weight and weight(microbatch[1]))
             optimizer.step()
     return model.state_dict()
 
@@ -187,7 +194,7 @@ def overflow_in_one_microbatch(prepare: Any) -> Any:
     model, x, y = mlp(), torch.randn(48, 6), torch.randint(4, (48,))
     factors = torch.ones(48).index_fill(0, torch.tensor([13, 31]), 1e37)
     optimizer, scaler = SGD(model.parameters(), 0.1), torch.amp.GradScaler("cpu", growth_interval=2)
-    run, scales = prepare(model, optimizer, scaler), []
+    run = prepare(model, optimizer, scaler, scales := [])
     for batch in run.steps(DataLoader(TensorDataset(x, y, factors), 8)):
         optimizer.zero_grad()
         for x, y, factor in batch:
@@ -221,7 +228,7 @@ def unused_parameters_have_no_gradient(prepare: Any) -> Any:
     experts = nn.ModuleList(nn.Linear(1, 1) for _ in range(4))
     experts[0].bias.requires_grad_(False)
     optimizer = torch.optim.AdamW(experts.parameters(), 0.1, weight_decay=0.5)
-    run, used = prepare(experts, optimizer), []
+    run = prepare(experts, optimizer, used := [])
     for batch in run.steps(DataLoader(torch.tensor([0, 0, 0, 1, 2, 0, 0, 0, 1, 1, 1, 1]), 4)):
         optimizer.zero_grad()
         for routes in batch:
@@ -264,7 +271,7 @@ def moving_averages(prepare: Any) -> Any:
 @pattern
 def average_created_in_the_loop(prepare: Any) -> Any:
     (model, optimizer), average = scalar(), {}
-    run = prepare(model, optimizer)
+    run = prepare(model, optimizer, average)
     for batch in run.steps(DataLoader(torch.ones(96), 8)):
         optimizer.zero_grad()
         for x in batch:
@@ -367,7 +374,7 @@ def checkpointed_segments_share_a_layer(prepare: Any) -> Any:
 def several_losses_and_a_gradient_penalty(prepare: Any) -> Any:
     model, data = mlp(), loader()
     optimizer = SGD(model.parameters(), 0.1)
-    run, losses = prepare(model, optimizer), []
+    run = prepare(model, optimizer, losses := [])
     for _ in run.epochs(2):
         for batch in run.steps(data):
             optimizer.zero_grad()
@@ -388,7 +395,7 @@ def gan(prepare: Any) -> Any:
     generator = nn.Sequential(nn.Linear(3, 5, bias=False), nn.BatchNorm1d(5), nn.Linear(5, 2))
     critic = nn.Sequential(nn.Linear(2, 5), nn.Tanh(), nn.Linear(5, 1))
     for_generator, for_critic = (Adam(one.parameters(), 0.01) for one in (generator, critic))
-    run, losses = prepare(generator, critic, for_generator, for_critic), []
+    run = prepare(generator, critic, for_generator, for_critic, losses := [])
     for _ in run.steps(6):
         batch = run.split((torch.randn(24, 2) + 2, torch.randn(24, 3)))
         critic.zero_grad()
@@ -409,21 +416,20 @@ def gan(prepare: Any) -> Any:
 def microbatches_without_targets(prepare: Any) -> Any:
     labels = torch.randint(4, (64,))
     labels[13:26] = -100
-    return train(prepare, mlp(), DataLoader(TensorDataset(torch.randn(64, 6), labels), 16))
+    data = DataLoader(TensorDataset(torch.randn(64, 6), labels), 16)
+    return train(prepare, mlp(), data, weight=lambda y: (y != -100).sum())
 
 
 @pattern
 def class_weights_and_label_smoothing(prepare: Any) -> Any:
     criterion = nn.CrossEntropyLoss(torch.tensor([0.1, 1, 3, 9]), label_smoothing=0.1)
-    return train(prepare, mlp(), loader(), loss=lambda model, xy: criterion(model(xy[0]), xy[1]))
-
-
-@pattern
-def mean_of_a_scalar_loss(prepare: Any) -> Any:
-    """Scripts that were written for DataParallel do this."""
-    labels = torch.randint(4, (32,)).masked_fill(torch.rand(32) < 0.4, -100)
-    data = DataLoader(TensorDataset(torch.randn(32, 6), labels), 16)
-    return train(prepare, mlp(), data, loss=lambda model, batch: classify(model, batch).mean())
+    return train(
+        prepare,
+        mlp(),
+        loader(),
+        loss=lambda model, xy: criterion(model(xy[0]), xy[1]),
+        weight=lambda y: criterion.weight[y].sum(),
+    )
 
 
 def errors(model: Any, batch: Any) -> torch.Tensor:
@@ -442,15 +448,20 @@ def means_over_some_targets(prepare: Any) -> Any:
         lambda model, xy: mse_loss(model(xy[0])[xy[1] > 1], xy[0][xy[1] > 1, :4]),
         lambda model, xy: (errors(model, xy) * xy[1]).sum() / xy[1].sum() / 2,
     )
-    return [train(prepare, mlp(), loader(), epochs=1, loss=loss) for loss in losses]
+    weights = (torch.count_nonzero, *[lambda y: (y > 1).sum()] * 2, torch.sum)
+    return [
+        train(prepare, mlp(), loader(), epochs=1, loss=loss, weight=weight)
+        for loss, weight in zip(losses, weights, strict=True)
+    ]
 
 
 @pattern
 def accuracy_beside_class_weights(prepare: Any) -> Any:
-    run, accuracies = prepare(model := mlp()), []
+    run = prepare(model := mlp(), accuracies := [])
     for batch in run.steps(loader()):
         for x, y in batch:
-            run.backward(cross_entropy(logits := model(x), y, torch.tensor([0.1, 1, 3, 9])))
+            weights = torch.tensor([0.1, 1, 3, 9])
+            run.backward(cross_entropy(logits := model(x), y, weights), weight=weights[y].sum())
             run.log(accuracy=(logits.argmax(1) == y).float().mean())
         accuracies.append(batch.metrics["accuracy"])
     return accuracies
@@ -458,17 +469,20 @@ def accuracy_beside_class_weights(prepare: Any) -> Any:
 
 @pattern
 def truncated_backpropagation_through_time(prepare: Any) -> Any:
-    model, series, hidden = nn.GRU(1, 3), torch.randn(21, 9, 1), torch.zeros(1, 9, 3)
+    model, series = nn.GRU(1, 3), torch.randn(21, 9, 1)
     optimizer = SGD(model.parameters(), 0.5)
     run = prepare(model, optimizer)
+    run.state.hidden = torch.zeros(1, 9, 3)
     for start in run.steps(range(0, 20, 5)):
         optimizer.zero_grad()
-        batch = run.split([one.transpose(0, 1) for one in (series[start : start + 6], hidden)])
+        batch = run.split(
+            [one.transpose(0, 1) for one in (series[start : start + 6], run.state.hidden)]
+        )
         for x, h in batch:
             outputs, h = model(x.transpose(0, 1)[:-1], h.transpose(0, 1).contiguous())
             run.backward(mse_loss(outputs[..., :1], x.transpose(0, 1)[1:]))
             run.output(h.detach())
-        hidden = torch.cat(batch.outputs, 1)
+        run.state.hidden = torch.cat(batch.outputs, 1)
         optimizer.step()
     return model.state_dict()
 
@@ -477,7 +491,7 @@ def truncated_backpropagation_through_time(prepare: Any) -> Any:
 def declared_sum(prepare: Any) -> Any:
     model, data = mlp(), loader()
     optimizer = SGD(model.parameters(), 0.01)
-    run, losses = prepare(model, optimizer), []
+    run = prepare(model, optimizer, losses := [])
     for batch in run.steps(data):
         optimizer.zero_grad()
         for x, y in batch:
@@ -537,54 +551,56 @@ def gradual_unfreezing(prepare: Any) -> Any:
 def own_counter_with_a_threshold(prepare: Any) -> Any:
     model, optimizer = scalar()
     run = prepare(model, optimizer)
-    for step, batch in enumerate(run.steps(DataLoader(torch.ones(96), 8))):
+    for batch in run.steps(DataLoader(torch.ones(96), 8)):
         optimizer.zero_grad()
         for x in batch:
-            run.backward(-(model["w"] * x).mean() * (1.0 if step >= 9 else 0.0))
+            run.backward(-(model["w"] * x).mean() * (1.0 if batch.index >= 9 else 0.0))
         optimizer.step()
     return model.state_dict()
 
 
 @pattern
 def attributes_and_functions_that_an_early_epoch_changes(prepare: Any) -> Any:
-    model, data, loss = mlp(), loader(), classify
+    model, data, options = mlp(), loader(), SimpleNamespace(loss=classify)
     optimizer, model.mask, model.task = SGD(model.parameters(), 0.1), None, "warm-up"
-    run = prepare(model, optimizer)
+    run = prepare(model, optimizer, options)
     for epoch in run.epochs(3):
         for batch in run.steps(data):
             optimizer.zero_grad()
             for microbatch in batch:
-                run.backward(loss(model, microbatch) * len(model.task))
+                run.backward(options.loss(model, microbatch) * len(model.task))
             optimizer.step()
             if model.mask is not None:
                 model[0].weight.data *= model.mask
         if epoch == 0:
-            model.mask, model.task, loss = model[0].weight > 0, "pruned", squared
+            model.mask, model.task, options.loss = model[0].weight > 0, "pruned", squared
     return model.state_dict()
 
 
 @pattern
 def an_epochs_opening_depends_on_the_earlier_ones(prepare: Any) -> Any:
     class Schedule:
-        rate = 0.1
+        rate, factor, calls = 0.1, 1.0, 0
 
-    def count() -> int:
-        nonlocal calls
-        return (calls := calls + 1)
+        def next_rate(self) -> float:
+            self.calls += 1
+            return self.rate / self.calls
 
-    model, (x, y), calls = mlp(), loader().dataset.tensors, 0
+    model, (x, y), schedule = mlp(), loader().dataset.tensors, Schedule()
     optimizer, rng, order = SGD(model.parameters()), random.Random(0), list(range(41))
-    run, factor = prepare(model, optimizer), 1.0
+    run = prepare(model, optimizer, rng, order, schedule)
     for _ in run.epochs(4):
         rng.shuffle(order)
-        factor, model = 0.9 * factor, model.float()
-        for batch in run.steps(DataLoader(TensorDataset(x * factor, y), 20, sampler=order[:40])):
+        schedule.factor *= 0.9
+        for batch in run.steps(
+            DataLoader(TensorDataset(x * schedule.factor, y), 20, sampler=order[:40])
+        ):
             optimizer.zero_grad()
             for microbatch in batch:
                 run.backward(classify(model, microbatch))
-            optimizer.param_groups[0]["lr"] = Schedule.rate / count()
+            optimizer.param_groups[0]["lr"] = schedule.next_rate()
             optimizer.step()
-        Schedule.rate *= 2
+        schedule.rate *= 2
     return model.state_dict()
 
 
@@ -695,6 +711,36 @@ def dataset_changes_per_epoch(prepare: Any) -> Any:
 
 
 @pattern
+def persistent_validation_loader(prepare: Any) -> Any:
+    """Such a loader draws a seed only in the first pass that a worker makes."""
+    model, data = mlp(), loader()
+    held_out = loader(shuffle=False, num_workers=1, persistent_workers=True)
+    optimizer = SGD(model.parameters(), 0.1)
+    run = prepare(model, optimizer, scores := [])
+    for _ in run.epochs(4):
+        for batch in run.steps(data):
+            optimizer.zero_grad()
+            for microbatch in batch:
+                run.backward(classify(model, microbatch))
+            optimizer.step()
+        scores.append(sum(classify(model, batch).item() for batch in held_out))
+    return model.state_dict(), scores
+
+
+@pattern
+def labels_from_the_model(prepare: Any) -> Any:
+    model, optimizer = scalar()
+    run = prepare(model, optimizer)
+    for _ in run.epochs(3):
+        for batch in run.steps(DataLoader(torch.ones(16) * model["w"].item() + 1, 4)):
+            optimizer.zero_grad()
+            for y in batch:
+                run.backward((model["w"] - y).square().mean())
+            optimizer.step()
+    return model.state_dict()
+
+
+@pattern
 def weighted_sampler(prepare: Any) -> Any:
     labels = (torch.arange(60) < 5).long()
     sampler = WeightedRandomSampler(1 / labels.bincount()[labels], 60)
@@ -727,22 +773,22 @@ def resampling(prepare: Any, *, noisy: bool = False) -> Any:
         model.insert(1, nn.Sequential(nn.BatchNorm1d(9), nn.Dropout(0.2)))
     optimizer = torch.optim.AdamW(model.parameters(), 0.02)
     scheduler = lr_scheduler.CosineAnnealingLR(optimizer, 60)
-    run, seen, losses = prepare(model, optimizer, scheduler), 0, []
-    run.state.strength = 1.0
+    run = prepare(model, optimizer, scheduler, losses := [])
+    run.state.strength, run.state.seen = 1.0, 0
     for epoch in run.epochs(5):
         rows = torch.randperm(400)[:320]
         run.state.strength *= 0.9
         data = DataLoader(TensorDataset(x[rows], y[rows]), 16, shuffle=True)
-        for index, batch in enumerate(run.steps(data)):
+        for batch in run.steps(data):
             gate(run.step)
             optimizer.zero_grad()
             for inputs, targets in batch:
-                spike = 100.0 * ((epoch, index) == (2, 9))
-                strength = run.state.strength + index / 20 + seen / 1000
+                spike = 100.0 * ((epoch, batch.index) == (2, 9))
+                strength = run.state.strength + batch.index / 20 + run.state.seen / 1000
                 run.backward(cross_entropy(model(inputs), targets) * strength + spike)
             optimizer.step()
             scheduler.step()
-            seen += batch.size
+            run.state.seen += batch.size
             losses.append(batch.loss.item())
             if batch.loss > 50:
                 break
@@ -846,7 +892,8 @@ def drift(prepare: Any) -> Any:
         for batch in run.steps([torch.ones(4)] * 3):
             for x in batch:
                 run.backward((model["w"] * x).mean())
-            model["w"].data.fill_(os.getpid())
+            if run.step:  # at the first step, the other workers would only be turned away
+                model["w"].data.fill_(os.getpid())
 
 
 def loader_process(prepare: Any) -> Any:

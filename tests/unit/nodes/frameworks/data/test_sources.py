@@ -6,7 +6,7 @@ import random
 import numpy as np
 import pytest
 
-from nodes.frameworks.data import Part, open_source, sources
+from nodes.frameworks.data import Part, open_source
 from nodes.frameworks.state import NUMPY, Generators, decode, encode
 from paramserver.errors import UserError
 
@@ -37,9 +37,9 @@ def assert_resumes(source, fresh, after):
     state, shared = encode(source.state(), NUMPY), GENERATORS.get()
     expected = take(source, 20)
     GENERATORS.seed(99)
-    before, restored = GENERATORS.checksum(), opened(fresh)
+    before, restored = GENERATORS.new_seeds(), opened(fresh)
     restored.restore(decode(state, NUMPY))
-    assert GENERATORS.checksum() == before
+    assert GENERATORS.new_seeds() == before
     GENERATORS.set(shared)
     assert take(restored, 20) == expected != []
 
@@ -78,19 +78,15 @@ class Stream:
         self.position = state["position"]
 
 
-def test_a_source_draws_what_a_for_loop_draws():
-    with GENERATORS.seeded(1):
-        plain = [(batch, random.random())[0] for batch in itertools.islice(Shuffled(), 30)]
-    with GENERATORS.seeded(1):
-        assert take(opened(Shuffled()), 30) == plain
+def test_the_batches_do_not_depend_on_what_the_script_draws_between_them():
+    quiet, busy = opened(Shuffled()), opened(Shuffled())
+    assert [quiet.next().load(Part(0, 2, 0)) for _ in range(30)] == take(busy, 30)
+    assert take(opened(Shuffled()), 30) != take(opened(Shuffled()), 30)
 
 
 @pytest.mark.parametrize("after", [0, 1, 7, 30])
-def test_an_iterator_may_share_the_generators_with_the_script(after, monkeypatch):
-    monkeypatch.setattr(sources, "MAX_RECORDS", 10)
-    source = opened(Shuffled())
-    assert_resumes(source, Shuffled(), after)
-    assert len(source.state()[3]) == 10
+def test_an_iterator_may_share_the_generators_with_the_script(after):
+    assert_resumes(opened(Shuffled()), Shuffled(), after)
 
 
 def test_the_datas_own_generator_is_carried_over_from_skipped_passes():

@@ -9,6 +9,7 @@ import enum
 import gc
 import math
 import random
+import time
 import weakref
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,7 +26,7 @@ from nodes.frameworks.state import (
     decode,
     encode,
     export_model,
-    frames,
+    suspects,
 )
 from paramserver.errors import BadCheckpoint, UserError
 
@@ -85,13 +86,13 @@ def test_generators_continue_their_sequences() -> None:
 
 def test_a_seeded_block_leaves_the_global_generators_alone() -> None:
     generators = Generators(NUMPY)
-    before, drawn = generators.checksum(), []
+    before, drawn = generators.new_seeds(), []
     for _ in range(2):
         with generators.seeded(2**62):
             drawn.append((random.random(), np.random.random()))
-            assert generators.checksum() != before
+            assert generators.new_seeds() != before
     assert drawn[0] == drawn[1]
-    assert generators.checksum() == before
+    assert generators.new_seeds() == before
 
 
 def test_what_cannot_be_saved_is_refused_at_once_and_by_name() -> None:
@@ -113,13 +114,12 @@ def test_objects_and_variables_are_loaded_in_place(tmp_path: Path) -> None:
     assert snapshot.loop == {"position": (1, 2)}
     assert joiner.variables.same is models[1].weight is weight
     assert joiner.checksums() == donor.checksums()
-    assert list(donor.checksums()) == ["Model.weight", "run.state.best"]
+    assert list(donor.checksums()) == ["Model.weight"]
+    assert joiner.variables.best == 0.5
     assert random.random() == expected
 
 
-@pytest.mark.parametrize(
-    ("other", "named"), [(Model(4), "Model does not match"), (Meter(), "Meter")]
-)
+@pytest.mark.parametrize(("other", "named"), [(Model(4), "Model does not match"), ([], "list")])
 def test_other_objects_are_refused(tmp_path: Path, other: object, named: str) -> None:
     registered(Model()).save(tmp_path / "state", None)
     state, snapshot = registered(other), Snapshot(tmp_path / "state", NUMPY)
@@ -144,56 +144,70 @@ def test_the_objects_of_earlier_phases_are_not_kept_alive() -> None:
     assert reference() is None
 
 
-def script(path: Path, host: str, *, joins: bool) -> dict[str, Any]:
-    """Train and save, or else load. Return the script's variables."""
-    model, unregistered, data = Model(), Model(), np.arange(4.0)
-    options = argparse.Namespace(host=host, rate=1.0)
-    count, flag, history, best, batch = 0, False, [0], None, data[:2]
-    average, append = model.state_dict(), history.append
-    state = registered(model)
-    if joins:
-        flag = True  # as if by code that opens the epoch
-        state.load(snapshot := Snapshot(path, NUMPY), final=False)
-        assert (count, "last" in locals()) == (0, True)
-        state.load(snapshot, final=True)
-    else:
-        count, best, batch, last = count + 1, Meter(2.0), data[2:], 0.25
-        model.weight += 1
-        unregistered.weight += 2
-        average["weight"] = model.weight / 2
-        options.rate /= 2
-        append(1)
-        state.save(path, None)
-    append(2)
-    arrays = [model.weight, unregistered.weight, average["weight"], data, batch]
-    shared = count, flag, history, best, last, options.rate, [one.tolist() for one in arrays]
-    return {"shared": shared, "own": (host, options.host)}
+class Trainer:
+    def __init__(self, host: str) -> None:
+        self.model, self.teacher, self.data = Model(), Model(), np.arange(4.0)
+        self.host, self.count, self.is_first, self.history = host, 0, False, [0]
+        self.batch, self.average, self.lines = self.data[:2], self.model.state_dict(), iter([])
+        self.best: object = None
+        self.state = registered(self.model, self)
+        self.state.end_setup()
+
+    def train(self) -> None:
+        self.count, self.best, self.batch = 1, Meter(2.0), self.data[2:]
+        self.teacher.weight += 2
+        self.average["weight"] = self.model.weight + 0.5
+        self.history.append(1)
+
+    def values(self) -> Any:
+        arrays = [
+            self.model.weight,
+            self.teacher.weight,
+            self.average["weight"],
+            self.data,
+            self.batch,
+        ]
+        return self.count, self.is_first, self.history, self.best, [one.tolist() for one in arrays]
 
 
-def test_changed_variables_reach_a_joiner_and_the_others_stay_its_own(tmp_path: Path) -> None:
-    donor = script(tmp_path / "state", "a", joins=False)
-    assert script(tmp_path / "state", "b", joins=True) == {**donor, "own": ("b", "b")}
+def test_changed_attributes_reach_a_joiner_and_the_others_stay_its_own(tmp_path: Path) -> None:
+    donor, joiner = Trainer("a"), Trainer("b")
+    donor.train()
+    donor.state.save(tmp_path / "state", None)
+    joiner.is_first, history = True, joiner.history  # as if by code that opens the epoch
+    joiner.state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
+    assert (joiner.values(), joiner.host) == (donor.values(), "b")
+    assert joiner.history is history
+    assert joiner.state.variable_checksums() == donor.state.variable_checksums()
+
+
+def test_shared_variables_overwrite_neither_the_model_nor_the_data() -> None:
+    main, other = Trainer("a"), Trainer("b")
+    main.train()
+    other.state.load_values(main.state.pack_values(main.state.named_variables()))
+    assert other.values() == main.values()
 
 
 def test_an_object_that_only_the_loop_creates_is_refused(tmp_path: Path) -> None:
-    def train(*, joins: bool) -> object:
-        average = None
-        state = registered(Meter())
-        if joins:
-            state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
-        average = Model()
-        state.save(tmp_path / "state", None)
-        return average
-
-    train(joins=False)
-    with pytest.raises(UserError, match=r"average is a Model .* create it before the loop"):
-        train(joins=True)
+    (donor := Trainer("a")).best = Model()
+    donor.state.save(tmp_path / "state", None)
+    with pytest.raises(UserError, match=r"Trainer.best is a Model .* create it before the loop"):
+        Trainer("b").state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
 
 
-def test_a_variable_that_grows_too_large_is_left_out_with_a_warning(tmp_path: Path) -> None:
-    history: list[int] = []
-    state = registered(Model())
-    history += range(frames.MAX_ELEMENTS + 1)
-    with pytest.warns(UserWarning, match="history has grown too large"):
-        state.save(tmp_path / "state", None)
-    assert (tmp_path / "state").stat().st_size < frames.MAX_ELEMENTS
+def test_the_variables_that_have_changed_and_are_not_registered_are_suspects() -> None:
+    model, meter, large = Model(), Meter(), np.zeros((3000, 1000)).T
+    count, history, began = 0, collections.defaultdict(list, loss=[1]), time.time()
+    state, weight = registered(model), model.weight
+    before = suspects.fingerprints(state)
+    count, began, meter.total = count + 1, began + 1, 1.0
+    history["loss"].append(2)
+    weight += 1
+    large += 1
+    names = suspects.differing(before, suspects.fingerprints(state))
+    assert {name.partition(".")[2] for name in names} == {
+        "count",
+        "history",
+        "meter.total",
+        "large",
+    }

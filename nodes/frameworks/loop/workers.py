@@ -1,0 +1,101 @@
+"""Passes values between a script's workers, and decides who must leave if they disagree."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from nodes.errors import NotAdmitted
+from nodes.frameworks.group import Group, Total
+from nodes.frameworks.state import Framework, decode, encode
+from paramserver.errors import UserError
+
+log = logging.getLogger(__name__)
+
+PIECE_BYTES = 16 << 20
+"""The most bytes of a value in one collective."""
+NEWCOMER = sys.maxsize
+"""The `Workers.joined_at` of a worker that has not passed the admission check yet."""
+
+
+def oldest(joined: Mapping[str, int]) -> str:
+    """Return the worker that has skipped the fewest steps, given each one's `Workers.joined_at`."""
+    return min(joined, key=joined.__getitem__)
+
+
+class Workers:
+    """The workers of a script, as one of them sees them. All must call a method at the same place.
+
+    Attributes:
+        group: Their group. While this worker catches up, it is alone.
+        joined_at: The number of steps that this worker has skipped, or `NEWCOMER`.
+    """
+
+    def __init__(self, group: Group, framework: Framework) -> None:
+        self.group, self._framework = group, framework
+        self.joined_at = 0
+
+    @property
+    def is_alone(self) -> bool:
+        """True if there is no other worker until the next boundary."""
+        return len(self.group.members) == 1
+
+    def exchange(self, label: str, value: Any) -> dict[str, Any]:
+        """Return every worker's small ``value`` by the worker's name."""
+        collective = self.group.begin(label, 1, (), encode(value, self._framework))
+        while not isinstance(total := collective.next(), Total):
+            collective.finish([b""], 0)
+        return {name: decode(note, self._framework) for name, note in total.workers.items()}
+
+    def send(self, label: str, data: bytes | None) -> bytes | None:
+        """Return the bytes that one worker has passed, while the others have passed None.
+
+        The result is None if nobody has passed any, or if that worker has failed meanwhile.
+        """
+        notes = self.exchange(label, None if data is None else (len(data), data[:PIECE_BYTES]))
+        if (source := next((name for name, note in notes.items() if note), None)) is None:
+            return None
+        size, *pieces = notes[source]
+        for start in range(PIECE_BYTES, size, PIECE_BYTES):
+            notes = self.exchange(label, data and data[start : start + PIECE_BYTES])
+            if source not in notes:
+                return None
+            pieces.append(notes[source])
+        return b"".join(pieces)
+
+    def from_oldest(self, label: str, produce: Callable[[], bytes] | None) -> bytes | None:
+        """Return the result of ``produce`` in the oldest worker that has passed one, or else None."""
+        while True:  # each further round has fewer workers
+            notes = self.exchange(label, self.joined_at if produce else None)
+            if not (joined := {name: note for name, note in notes.items() if note is not None}):
+                return None
+            is_source = oldest(joined) == self.group.name
+            if (data := self.send(label, produce() if produce and is_source else None)) is not None:
+                return data
+
+    def settle(self, joined: Mapping[str, int], older: str, younger: str, reason: str) -> None:
+        """Deal with a difference between two workers, which all workers know of.
+
+        A worker that has skipped more steps than the other may lack something that the script has not
+        registered. It leaves, and the run goes on. If both have executed the same code, nothing says
+        which of them is right.
+
+        Raises:
+            NotAdmitted: This worker is ``younger``, and must leave.
+            UserError: Both have joined at the same step. Every worker raises this error.
+        """
+        if joined[older] == joined[younger] != NEWCOMER:
+            raise UserError(reason)
+        if self.group.name == younger:
+            raise NotAdmitted(reason)
+
+    def warn_of_earlier_steps(self, joined: Mapping[str, int], name: str) -> None:
+        """Warn that a worker which must leave has contributed to steps, unless it is a newcomer."""
+        if joined[name] != NEWCOMER:
+            log.warning(
+                f"{name} no longer computes what the other workers do, and leaves the run. Its part of "
+                f"the steps after step {joined[name]} may have been wrong: to undo them, correct the "
+                "script and resume from an earlier checkpoint"
+            )

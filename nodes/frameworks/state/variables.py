@@ -1,0 +1,149 @@
+"""The state that the main worker decides: ``run.state``, and the attributes of plain objects."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Collection, ItemsView, Iterator
+from typing import Any
+
+import msgpack
+import xxhash
+
+from nodes.frameworks.state.framework import Framework
+from nodes.frameworks.state.trees import Packer
+
+MAX_ELEMENTS = 200_000
+"""The most elements in the containers of a small value. Reading that many takes about 0.1 s."""
+MAX_ATTRIBUTE_BYTES = 64 << 20
+"""An attribute whose tensors are larger than this after the set-up counts as data, not as state."""
+
+
+class Variables:
+    """``run.state``: values that are saved with the run, as attributes or as items.
+
+    Assigning a value that cannot be saved raises `UserError`.
+    """
+
+    __slots__ = ("__dict__", "_framework")
+
+    def __init__(self, framework: Framework) -> None:
+        object.__setattr__(self, "_framework", framework)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if vars(self).get(name) is not value:
+            Packer(self._framework, lambda *_: None).pack(value, f"run.state.{name}")
+        vars(self)[name] = value
+
+    __setitem__ = __setattr__
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"run.state.{name} has no value: assign one before the loop")
+
+    def __getitem__(self, name: str) -> Any:
+        return vars(self)[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(vars(self))
+
+    def items(self) -> ItemsView[str, Any]:
+        """Return the names and values."""
+        return vars(self).items()
+
+    def __repr__(self) -> str:
+        return f"run.state({vars(self)})"
+
+
+class Attributes:
+    """The attributes of a plain object that was passed to ``prepare``, such as the script's trainer.
+
+    Such an object mixes state with set-up. An attribute is state once it has changed after the start of
+    the first loop. The others stay each worker's own, so ``self.step`` reaches a joining worker, but
+    ``self.device`` does not. Neither does what cannot be saved, such as a file or a data loader.
+
+    Args:
+        owner: The object.
+        ignored: The names of attributes that are never state.
+    """
+
+    def __init__(self, owner: object, ignored: Collection[str] = ()) -> None:
+        self.owner, self._ignored = owner, ignored
+        self._initial: dict[str, tuple[int, int | None]] | None = None  # identities and hashes
+        self._initial_scalars: dict[str, Any] = {}
+        self._changed: set[str] = set()
+
+    def end_setup(self, framework: Framework, registered: Collection[int]) -> None:
+        """Remember the present values, unless an earlier loop has done so; see `changed`."""
+        if self._initial is not None:
+            return
+        self._initial = {}
+        for name, value in self._candidates(registered):
+            content = fingerprint(value, framework, MAX_ELEMENTS, MAX_ATTRIBUTE_BYTES)
+            self._initial[name] = id(value), content
+            if isinstance(value, int | float | str):
+                self._initial_scalars[name] = value
+
+    def changed(self, framework: Framework, registered: Collection[int]) -> list[str]:
+        """Return the names of the attributes that are state.
+
+        Args:
+            framework: Converts the values.
+            registered: The ``id`` of each object that is saved anyway.
+        """
+        names: list[str] = []
+        if self._initial is None:
+            return names
+        for name, value in self._candidates(registered):
+            identity, initial = self._initial.get(name, (None, None))
+            if initial is None and identity == id(value) and name not in self._changed:
+                continue  # it is still the data set or the file of the set-up
+            content = fingerprint(value, framework)
+            if content is not None and (content != initial or name in self._changed):
+                names.append(name)
+        self._changed.update(names)
+        return names
+
+    def include(self, name: str) -> None:
+        """Count an attribute as state, because another worker has changed it."""
+        self._changed.add(name)
+
+    def reset_scalars(self, keep: Collection[str]) -> None:
+        """Give the numbers and strings their values of the set-up, except for those in ``keep``.
+
+        For example, each epoch opens with ``self.is_first = True``, which its first step takes back.
+        The saved state then lacks that attribute, but a joining worker has changed it.
+        """
+        for name, value in self._initial_scalars.items():
+            if name not in keep:
+                vars(self.owner)[name] = value
+
+    def _candidates(self, registered: Collection[int]) -> list[tuple[str, Any]]:
+        return [
+            (name, value)
+            for name, value in vars(self.owner).items()
+            if name not in self._ignored and id(value) not in registered and not _is_loader(value)
+        ]
+
+
+def _is_loader(value: Any) -> bool:
+    """Return True for data with a ``state_dict``, whose position the loop over it saves itself."""
+    cls = type(value)
+    return hasattr(cls, "state_dict") and hasattr(cls, "__iter__") and not callable(value)
+
+
+def fingerprint(
+    value: Any, framework: Framework, max_elements: int = sys.maxsize, max_bytes: int = sys.maxsize
+) -> int | None:
+    """Return a hash of a value's whole content, or None if it is too large or cannot be saved."""
+
+    def store(tensor: Any, name: str) -> int:
+        nonlocal max_bytes
+        if (max_bytes := max_bytes - framework.layout(tensor).size) < 0:
+            raise OverflowError(name)
+        return xxhash.xxh3_64_intdigest(framework.to_bytes(tensor).data)
+
+    # The script's own code runs in here, such as a state_dict(), and may raise anything.
+    with contextlib.suppress(Exception):
+        node = Packer(framework, store, limit=max_elements).pack(value, "")
+        return xxhash.xxh3_64_intdigest(msgpack.packb(node)) >> 1
+    return None
