@@ -56,10 +56,7 @@ class BatchSource:
 
     def __init__(self, data: Any, framework: Framework, generators: Generators) -> None:
         self.data, self._framework, self._generators = data, framework, generators
-        self.length: int | None = None
-        if not isinstance(data, Iterator):
-            with contextlib.suppress(TypeError, NotImplementedError):
-                self.length = len(data)
+        self.length = length_of(data)
         self._iterator: Iterator[StepExamples] | None = None
         self._drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
@@ -170,6 +167,13 @@ class BatchSource:
             if getattr(owner, "_starting_state_dict", None):
                 owner._starting_state_dict = None
         return True
+
+
+def length_of(data: Any) -> int | None:
+    """Return the number of batches in a pass over the data, if the data tells it."""
+    with contextlib.suppress(TypeError, NotImplementedError):
+        return None if isinstance(data, Iterator) else len(data)
+    return None
 
 
 def _owners(data: Any) -> list[tuple[Any, bool]]:

@@ -16,6 +16,7 @@ from nodes.frameworks.data import (
     BatchSource,
     Part,
     StepExamples,
+    length_of,
     split_batch,
 )
 from nodes.frameworks.description import Description
@@ -128,6 +129,7 @@ class Run(RunBase):
             objects = [*objects, self._rounds.outer]
         self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
         self._epochs_left = 1
+        self._saves_after_last_step = False  # see `_pass_boundary`
 
     # The script's loops
 
@@ -289,8 +291,10 @@ class Run(RunBase):
         with script.open_loop(first) as loop:
             if loop.index == END:
                 return
-            if script.is_catching_up or self._rounds:  # DiLoCo's last loop may have had no boundary
-                self._enter(loop)
+            # A loop of one step has no other boundary, and DiLoCo's last loop may have had none.
+            is_short = self._is_near_end(_count_steps(data, accumulate), first + start)
+            if script.is_catching_up or self._rounds or is_short:
+                self._enter(loop, "loop_end" if is_short else "step")
             if loop.index:  # the run's position counts, not that of the script's own checkpoint
                 start = 0
             script.seed(loop.position)
@@ -324,7 +328,8 @@ class Run(RunBase):
         """
         script = self._script
         with contextlib.nullcontext() if script.was_saved_in_loop else self._evaluating():
-            script.boundary((*loop.position, loop.index), place)
+            is_final = place == "loop_end" and self._epochs_left == 1 and len(loop.position) > 1
+            script.boundary((*loop.position, loop.index), place, checkpoint=is_final)
 
     def _take_steps(
         self, loop: Loop, source: BatchSource, until: Callable[[], bool]
@@ -356,14 +361,33 @@ class Run(RunBase):
                 if not (self._rounds.is_due or loop.index == source.length):
                     continue
                 self._end_round()
-            is_last = loop.index == source.length or until()
-            # The code after the last step may fail, so a checkpoint protects what was trained.
-            is_worth = len(loop.position) > 1 or time.monotonic() - started > CHECKPOINT_AFTER
-            script.boundary(
-                (*loop.position, loop.index),
-                "loop_end" if is_last else "step",
-                checkpoint=is_last and is_worth and self._epochs_left == 1,
-            )
+            self._pass_boundary(loop, until, time.monotonic() - started)
+
+    def _pass_boundary(self, loop: Loop, until: Callable[[], bool], seconds: float) -> None:
+        """Pass the boundary after a step of a loop that has lasted ``seconds``.
+
+        A loop's last boundary lies before its last step. A worker that arrived after that step would
+        never execute the loop's body, and the code that follows would lack the body's variables, as in
+        ``print(batch.loss)``. An adapter that owns the body sets ``_saves_after_last_step`` instead.
+        """
+        if loop.index == loop.length and not self._saves_after_last_step:
+            return
+        is_last = self._is_near_end(loop.length, loop.index) or loop.index == loop.length or until()
+        # The code after the loop may fail, so a checkpoint protects what was trained.
+        is_worth = self._epochs_left == 1 and (len(loop.position) > 1 or seconds > CHECKPOINT_AFTER)
+        self._script.boundary(
+            (*loop.position, loop.index),
+            "loop_end" if is_last else "step",
+            checkpoint=is_last and is_worth,
+        )
+
+    def _is_near_end(self, length: int | None, index: int) -> bool:
+        """Return True if no boundary follows the one before step ``index`` of a loop."""
+        if length is None or self._saves_after_last_step:
+            return False
+        return (
+            0 < length - index <= (self._script.settings.train.local_steps if self._rounds else 1)
+        )
 
     def _check_after_step(self) -> None:
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
@@ -459,6 +483,11 @@ class Run(RunBase):
             )
             self._script.workers.settle(joined, first, name, reason)
         return not others
+
+
+def _count_steps(data: Iterable[Any], accumulate: int) -> int | None:
+    """Return the number of steps in a pass over the data, if the data tells its length."""
+    return (batches := length_of(data)) and -(-batches // accumulate)
 
 
 def _extend_to_zero(values: range) -> tuple[range, int]:

@@ -16,7 +16,7 @@ position. It also sees the small parts of the state as they were then, from a *m
 as when a large model labels the epoch's data, the worker fails the admission check. It then joins at
 the start of an epoch, such as (1, 4), where it loads the whole state before the opening code.
 
-The state is saved only at a *boundary*: at the first ``prepare``, before an epoch, and after a step.
+The state is saved only at a *boundary*: at the first ``prepare``, before an epoch, and between steps.
 """
 
 from __future__ import annotations

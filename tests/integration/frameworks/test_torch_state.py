@@ -144,17 +144,16 @@ def test_another_shape_or_type_is_refused_by_name(other: Any, tmp_path: Path) ->
 
 def test_a_copy_of_the_model_from_the_loop_reaches_a_joiner(tmp_path: Path) -> None:
     def script(*, joins: bool) -> list[Any]:
-        model, best = nn.Linear(2, 2), None
-        state = registered(model)
+        state = registered(model := nn.Linear(2, 2))
+        own = state.variables
         if joins:
             state.load(Snapshot(tmp_path / "state", TORCH), final=True)
         else:
-            best, view = copy.deepcopy(model), model.state_dict()
+            own.best, own.view = copy.deepcopy(model), model.state_dict()
             model.weight.data += 1
             state.save(tmp_path / "state", None)
-        view["weight"] *= 2
-        assert best is not None
-        return [model.weight.tolist(), best.weight.tolist()]
+        own.view["weight"] *= 2
+        return [model.weight.tolist(), own.best.weight.tolist()]
 
     assert script(joins=False) == script(joins=True)
 
@@ -205,23 +204,8 @@ def test_a_skipped_change_that_is_no_state_is_refused(message: str, tmp_path: Pa
     optimizers = [optim.SGD(model.parameters()) for model in models]
     donor, joiner = map(registered, models, optimizers)
     models[0].register_forward_hook(lambda *_: None)  # as the main worker may, to log something
-    donor.begin_loop()
+    donor.end_setup()
     transfer(donor, joiner, tmp_path)
     CHANGES[message](models[0])
     with pytest.raises(UserError, match=message):
         transfer(donor, joiner, tmp_path)
-
-
-def test_a_changed_tensor_that_is_too_large_to_be_carried_is_refused(tmp_path: Path) -> None:
-    def script(*, joins: bool) -> None:
-        bank = torch.zeros(99)
-        state = registered(nn.Linear(1, 1))
-        if joins:
-            state.load(Snapshot(tmp_path / "state", TORCH), final=True)
-        bank[0] = 1
-        state.save(tmp_path / "state", None)
-
-    with mock.patch("nodes.frameworks.state.frames.MIN_BYTES", 0):
-        script(joins=False)
-        with pytest.raises(UserError, match="changed bank"):
-            script(joins=True)

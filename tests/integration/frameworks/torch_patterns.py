@@ -449,10 +449,10 @@ def means_over_some_targets(prepare: Any) -> Any:
         lambda model, xy: (errors(model, xy) * xy[1]).sum() / xy[1].sum() / 2,
     )
     weights = (torch.count_nonzero, *[lambda y: (y > 1).sum()] * 2, torch.sum)
-    return [
-        train(prepare, mlp(), loader(), epochs=1, loss=loss, weight=weight)
-        for loss, weight in zip(losses, weights, strict=True)
-    ]
+    folds = [mlp() for _ in losses]
+    for model, loss, weight in zip(folds, losses, weights, strict=True):
+        train(prepare, model, loader(), epochs=1, loss=loss, weight=weight)
+    return [model.state_dict() for model in folds]
 
 
 @pattern

@@ -2,101 +2,90 @@
 
 from __future__ import annotations
 
-import itertools
-import threading
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from nodes.frameworks.group import Total
-from nodes.frameworks.loop.drift import Drift, is_due
-from nodes.frameworks.state import NUMPY, ScriptState
-from paramserver.base import Span
+from nodes.errors import NotAdmitted
+from nodes.frameworks.loop.drift import is_due
 from paramserver.errors import UserError
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+from tests.harness.script_threads import Threads
+
+Change = Callable[[str, NumpyRun, Any], object]
 
 
-class Worker:
-    """A worker with a group of its own, in which the first worker computes every part."""
+def train(threads: Threads, change: Change, **kinds: str) -> dict[str, Future[Any]]:
+    """Take 6 steps, after each of which ``change`` gets a registered array. Return its bytes."""
 
-    def __init__(self, workers: list[Worker], barrier: threading.Barrier, kind: str) -> None:
-        self.workers, self.barrier, self.kind = workers, barrier, kind
-        self.state, self.weight, self.now = ScriptState(NUMPY), np.zeros(3, np.float16), 0.0
-        self.state.variables.weight, self.state.variables.best = self.weight, 1.0
-        self.drift = Drift(self.state, NUMPY, self.exchange, lambda: self.now)
-        self.value: Any = None
+    def script(name: str) -> bytes:
+        run = NumpyRun(Model(1), extra := np.zeros(3, np.float16))
+        run._script._kind = kinds.get(name, "cpu")
+        for batch in run.steps([np.ones((2, 1), np.float32)] * 6):
+            for x in batch:
+                run.backward(0.0, x[0])
+            change(name, run, extra)
+        return extra.tobytes()
 
-    def exchange(self, label: str, value: Any) -> dict[str, Any]:
-        self.value = value
-        self.barrier.wait()
-        values = {f"worker-{index}": one.value for index, one in enumerate(self.workers)}
-        self.barrier.wait()
-        return values
-
-    def begin(self, label: str, parts: int, sizes: Sequence[int]) -> Worker:
-        self.sizes, self.arrays, self.parts = sizes, list[Any](), list[bytes]()
-        return self
-
-    def next(self) -> Span | Total:
-        if self is self.workers[0] and not self.parts:
-            return Span(0, 1)
-        return Total(*self.exchange("", (self.arrays, self.parts))["worker-0"], {})
-
-    def send(self, index: int, array: Any) -> None:
-        assert (array.dtype, array.size) == (np.float32, self.sizes[index])
-        self.arrays.append(array.copy())
-
-    def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        self.parts += parts
+    return threads.run(script)
 
 
-def start(*kinds: str) -> list[Worker]:
-    workers, barrier = list[Worker](), threading.Barrier(len(kinds), timeout=30)
-    workers += [Worker(workers, barrier, kind) for kind in kinds]
-    return workers
+def three(directory: Path) -> Threads:
+    return Threads(directory, b=("prepare", 1), c=("prepare", 1))
 
 
-def check(workers: list[Any], *, always: bool = False) -> None:
-    with ThreadPoolExecutor(len(workers)) as pool:
-        list(pool.map(lambda one: one.drift.check(one, one.kind, 8, always=always), workers))
+def in_c_at(step: int) -> Change:
+    return lambda name, run, extra: (name, run.step) == ("c", step) and extra.fill(1)
 
 
 def test_checks_become_rarer() -> None:
     assert list(filter(is_due, range(1, 201))) == [1, 2, 4, 8, 16, 32, 64, 100, 200]
 
 
-@pytest.mark.parametrize("kinds", [("cpu", "cpu", "cpu"), ("gpu", "cpu", "cpu")])
-def test_a_difference_within_one_kind_is_named(kinds: Sequence[str]) -> None:
-    check(workers := start(*kinds))
-    workers[2].weight[1] = 1
-    with pytest.raises(UserError, match=r"and worker-2 differ in run\.state\.weight after 8 steps"):
-        check(workers)
+@pytest.mark.parametrize("kind", ["cpu", "gpu"])
+def test_a_difference_within_one_kind_is_named(kind: str, tmp_path: Path) -> None:
+    for result in train(three(tmp_path), in_c_at(5), a=kind).values():
+        with pytest.raises(UserError, match="and c differ in ndarray after 6 steps"):
+            result.result()
 
 
-def test_different_kinds_get_the_same_bits(caplog: pytest.LogCaptureFixture) -> None:
-    first, second = workers = start("gpu", "cpu")
-    for best in (0.5, 0.25):
-        first.weight[:], first.state.variables.best = [-0.0, np.nan, best], best
-        check(workers)
-        assert second.weight.tobytes() == first.weight.tobytes()
-        assert second.state.variables.best == best
-    assert len(caplog.records) == len(workers)
+@pytest.mark.parametrize(("step", "warns"), [(2, False), (5, True)])
+def test_a_late_worker_that_differs_leaves_and_the_run_goes_on(
+    step: int, warns: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    results = train(Threads(tmp_path, c=("step", 2)), in_c_at(step))
+    assert isinstance(results["c"].exception(), NotAdmitted)
+    assert results["a"].result() == bytes(6)
+    assert ("after step 2 may have been wrong" in caplog.text) == warns
 
 
-def test_a_new_worker_may_have_the_values_of_another_kind() -> None:
-    first, second, third = workers = start("gpu", "cpu", "cpu")
-    first.weight[0] = third.weight[0] = 1
-    check(workers)
-    assert second.weight[0] == 1
+def test_different_kinds_get_the_same_bits(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def change(name: str, run: NumpyRun, extra: Any) -> None:
+        if name == "a":
+            extra[:] = -0.0, np.nan, run.step
+
+    monkeypatch.setattr("nodes.frameworks.loop.workers.PIECE_BYTES", 50)
+    results = train(three(tmp_path), change, a="gpu")
+    expected = np.array([-0.0, np.nan, 5], np.float16).tobytes()
+    assert {one.result() for one in results.values()} == {expected}
+    assert caplog.text.count("round differently") == 3
 
 
-def test_checks_keep_to_their_share_of_the_time() -> None:
-    first, second = workers = start("cpu", "cpu")
-    first.drift = Drift(first.state, NUMPY, first.exchange, itertools.count().__next__)
-    check(workers)
-    second.weight[0] = 1
-    check(workers)
-    with pytest.raises(UserError, match="differ"):
-        check(workers, always=True)
+def test_a_new_worker_may_have_the_values_of_another_kind(tmp_path: Path) -> None:
+    results = train(three(tmp_path), in_c_at(0), a="gpu")
+    assert {one.result() for one in results.values()} == {bytes(6)}
+
+
+def test_checks_keep_to_their_share_of_the_time(tmp_path: Path) -> None:
+    def change(name: str, run: NumpyRun, extra: Any) -> None:
+        run._script.budget.spend("drift", 1000.0 * (name == "b"))
+        in_c_at(1)(name, run, extra)
+
+    with pytest.raises(UserError, match="after 6 steps"):
+        train(three(tmp_path), change)["a"].result()

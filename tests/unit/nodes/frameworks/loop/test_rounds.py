@@ -53,8 +53,6 @@ class Cluster:
             mock.patch(
                 "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
             ),
-            # The saved variables would include the cluster.
-            mock.patch("nodes.frameworks.state.frames.FrameVariables._walk", return_value=()),
             ThreadPoolExecutor(len(SHARES)) as pool,
         ):
             return {name: pool.submit(work, name) for name in SHARES}
@@ -63,7 +61,7 @@ class Cluster:
 class Worker(LocalGroup):
     """A worker's `Group`, and its open collective. It takes over nothing from a dead worker."""
 
-    microbatches, settings = 3, SETTINGS
+    microbatches, settings, members = 3, SETTINGS, tuple(SHARES)
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         super().__init__()
@@ -155,7 +153,7 @@ def assert_all_have(results: dict[str, Future[Any]], expected: Any) -> None:
 def test_rounds_match_a_reference_and_continue_from_every_boundary(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     assert_all_have(cluster.run(lambda _: train()), reference())
-    assert len(cluster.saved) == 1 + 2 * (1 + 3)  # at prepare(), and around each round
+    assert len(cluster.saved) == 1 + 2 * (1 + 3)  # at prepare(), and before each epoch and round
     (later := tmp_path / "later").mkdir()
     for state in cluster.saved:
         assert_all_have(Cluster(later, start=state).run(lambda _: train()), reference())
@@ -228,22 +226,14 @@ def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
         Cluster(tmp_path).run(script)["a"].result()
 
 
-@pytest.mark.parametrize("settings", [SETTINGS, None])
-def test_all_workers_learn_what_the_main_worker_has_changed(settings: Any, tmp_path: Path) -> None:
+def test_all_workers_get_the_main_workers_variables(tmp_path: Path) -> None:
     def script(name: str) -> Any:
-        run, best, history = NumpyRun(Model(2)), 9, list[int]()
-        run.state.weights = None
-        for epoch in run.epochs(2):
+        run = NumpyRun(Model(2))
+        for _ in run.epochs(1):
             for batch in run.steps(BATCHES[:1]):
                 for x in batch:
-                    run.backward(0.0, x[0])
-            message = name
-            if run.is_main and epoch == 0 < best:
-                best, run.state.weights = 5, np.ones(2)
-                history.append(best)
-        return best, history, run.state.weights.tolist(), message
+                    run.backward(0.0, x.mean(0))
+            run.state.best = name
+        return run.state.best
 
-    alone = mock.patch("nodes.frameworks.loop.script.LocalGroup", type("Alone", (LocalGroup,), {}))
-    with mock.patch.object(Worker, "settings", settings), alone:
-        results = Cluster(tmp_path).run(script)
-    assert [one.result() for one in results.values()] == [(5, [5], [1, 1], n) for n in SHARES]
+    assert {one.result() for one in Cluster(tmp_path).run(script).values()} == {"a"}

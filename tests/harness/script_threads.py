@@ -1,0 +1,171 @@
+"""Executes a script's workers as threads of the test's process, with joins and failures."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cache
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from nodes.frameworks.group import Collective, LocalGroup, Place, SaveState, Total
+from nodes.frameworks.loop.script import Script
+from nodes.frameworks.state import NUMPY, Generators
+from paramserver.base import Span
+from paramserver.errors import UserError
+
+
+class Threads:
+    """A run whose workers take turns. A worker's turn ends only while it waits for the others.
+
+    The worker "a" founds the run, and the oldest live worker is the main one. A worker fails by
+    raising an exception.
+
+    Args:
+        directory: Holds the state files.
+        joins: For each further worker, the kind and the number, from 1, of the boundary that admits it.
+
+    Attributes:
+        computed: The labels of the collectives in which each worker has computed arrays.
+        confirmed: The workers that have passed the admission check.
+    """
+
+    def __init__(self, directory: Path, **joins: tuple[Place, int]) -> None:
+        self.directory, self.joins = directory, joins
+        self.turn, self.live = threading.Condition(), ["a"]
+        self.workers = {name: _Worker(self, name) for name in ("a", *joins)}
+        self.collectives: dict[int, _Shared] = {}
+        self.computed: dict[str, list[str]] = {name: [] for name in self.workers}
+        self.confirmed: set[str] = set()
+
+    def run(self, script: Callable[[str], Any]) -> dict[str, Future[Any]]:
+        """Call ``script`` with each worker's name, and return how the calls have ended."""
+        local = threading.local()
+
+        def work(name: str) -> Any:
+            with self.turn:
+                local.group, local.script_of = self.workers[name], cache(Script)
+                self.wait(lambda: name in self.live or not self.live)
+                assert name in self.live, "the run has ended before this worker could join"
+                Generators(NUMPY).seed(0)
+                try:
+                    return script(name)
+                finally:
+                    self.live.remove(name)
+                    self.turn.notify_all()
+
+        with (
+            mock.patch("nodes.frameworks.loop.base.script_of", lambda one: local.script_of(one)),
+            mock.patch("nodes.frameworks.loop.script.current_group", lambda: local.group),
+            # A worker's group is not that of a script that was started with plain Python.
+            mock.patch("nodes.frameworks.loop.script.LocalGroup", type("Alone", (LocalGroup,), {})),
+            ThreadPoolExecutor(len(self.workers)) as pool,
+        ):
+            return {name: pool.submit(work, name) for name in self.workers}
+
+    def wait(self, condition: Callable[[], object]) -> None:
+        """Let the other workers run until a condition holds. Each keeps its own random generators."""
+        with Generators(NUMPY).seeded(0):
+            self.turn.notify_all()
+            assert self.turn.wait_for(condition, 60)
+
+
+class _Worker(LocalGroup):
+    """One worker's `Group`."""
+
+    microbatches = initial_microbatches = 2
+
+    def __init__(self, threads: Threads, name: str) -> None:
+        self._threads, self.name, self.members = threads, name, [name]
+        self._number, self._places = 0, list[Place]()
+
+    @property
+    def is_main(self) -> bool:  # type: ignore[override]
+        return self._threads.live[0] == self.name and self.name == self._oldest
+
+    _oldest = "a"  # as of the last collective
+
+    def join(self, description: object) -> Path | None:
+        return None if self.name == "a" else self._threads.directory / self.name
+
+    def confirm(self) -> None:
+        self._threads.confirmed.add(self.name)
+
+    def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
+        threads, collective = self._threads, self.begin("a boundary", 0, ())
+        assert isinstance(total := collective.next(), Total)
+        self._places.append(place)
+        joiners = [k for k, v in threads.joins.items() if v == (place, self._places.count(place))]
+        self.members = [*total.workers, *joiners]
+        for name in joiners if self.is_main else ():
+            save(threads.directory / name)
+            joiner = threads.workers[name]
+            joiner.members, joiner._number = self.members, self._number
+            joiner._places = list(self._places)
+            threads.live.append(name)
+
+    def begin(
+        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+    ) -> Collective:
+        self._number += 1
+        shared = self._threads.collectives.setdefault(self._number, _Shared())
+        shared.calls[self.name] = (label, parts, list(sizes)), note
+        return _Collective(self, shared)
+
+
+class _Shared:
+    """What the workers have given to one collective."""
+
+    def __init__(self) -> None:
+        self.calls: dict[str, tuple[tuple[str, int, list[int]], bytes]] = {}
+        self.parts: dict[int, tuple[dict[int, Any], bytes]] = {}
+        self.total: Total | None = None
+
+
+class _Collective:
+    """One worker's side of a collective. The live workers take the parts in turn."""
+
+    def __init__(self, worker: _Worker, shared: _Shared) -> None:
+        self._worker, self._threads, self._shared = worker, worker._threads, shared
+        self._call = shared.calls[worker.name][0]
+
+    def next(self) -> Span | Total:
+        self._threads.wait(self._poll)
+        work = self._poll()
+        assert work is not None
+        if isinstance(work, Total):
+            self._worker._oldest = next(iter(work.workers))
+        else:
+            self._part, self._arrays = work.start, dict[int, Any]()
+        return work
+
+    def _poll(self) -> Span | Total | None:
+        shared, live, (_, parts, sizes) = self._shared, self._threads.live, self._call
+        if shared.total is not None or not shared.calls.keys() >= {*live}:
+            return shared.total
+        if (expected := shared.calls[live[0]][0]) != self._call:
+            raise UserError(f"the workers' scripts have diverged: {self._call} and {expected}")
+        for part in range(parts):
+            if part not in shared.parts and live[part % len(live)] == self._worker.name:
+                return Span(part, part + 1)
+        if len(shared.parts) == parts and all(shared.calls[one][0] == expected for one in live):
+            done = [shared.parts[part] for part in range(parts)]
+            terms = [[own[i] for own, _ in done if i in own] for i in range(len(sizes))]
+            shared.total = Total(
+                [sum(each) if each else None for each in terms],
+                [data for _, data in done],
+                {name: shared.calls[name][1] for name in live},
+            )
+            self._threads.turn.notify_all()
+        return shared.total
+
+    def send(self, index: int, array: Any) -> None:
+        if array is not None:
+            self._arrays[index] = array.copy()
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        self._shared.parts[self._part] = self._arrays, parts[0]
+        if self._arrays:
+            self._threads.computed[self._worker.name].append(self._call[0])

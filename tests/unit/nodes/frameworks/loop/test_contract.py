@@ -1,0 +1,360 @@
+"""The rules of a script's contract, and the admission of newcomers, with workers that are threads."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from nodes.errors import NotAdmitted
+from paramserver.errors import TryAgain
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+from tests.harness.script_threads import Threads
+from tests.harness.scripts import SavingGroup, new_script
+
+BATCHES = [np.ones((4, 1), np.float32)] * 5
+IN_EPOCH_1: Any = ("step", 5)
+"""The boundary after step 7. An epoch has three such boundaries, and one before its last step."""
+
+
+def step(run: NumpyRun, batch: Any, factor: float = 1.0) -> None:
+    """Add ``factor`` times the mean of the batch to the weight."""
+    for x in batch:
+        run.backward(float(x.mean()), -factor * x.mean(0))
+    run._model.weights -= run._model.gradient
+
+
+def epoch(run: NumpyRun, factor: float = 1.0, batches: Any = BATCHES) -> float:
+    for batch in run.steps(batches):
+        step(run, batch, factor)
+    return float(run._model.weights[0])
+
+
+def values(results: dict[str, Future[Any]]) -> list[Any]:
+    return [one.result() for one in results.values()]
+
+
+def alone(script: Callable[[str], Any], group: SavingGroup | None = None) -> Any:
+    random.seed(0)
+    with new_script(group):
+        return script("a")
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> Threads:
+    """Two workers from the start, and one that joins in the middle of the second epoch."""
+    return Threads(tmp_path, b=("prepare", 1), c=IN_EPOCH_1)
+
+
+# State and positions
+
+
+def test_trainer_in_site_packages(three: Threads, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Meter:
+        steps = 0
+
+    class Trainer:
+        def __init__(self, host: str) -> None:
+            self.host, self.iteration, self.meter, self.lines = host, 0, Meter(), iter([])
+
+        def fit(self) -> Any:
+            self.run = run = NumpyRun(model := Model(1), self)
+            for batch in run.steps(BATCHES * 2):
+                self.iteration += 1
+                self.meter.steps += 1
+                step(run, batch, self.iteration)
+            return self.host, self.meter.steps, model.weights[0]
+
+    monkeypatch.setattr("nodes.frameworks.state.trees.is_user_file", lambda _: False)
+    assert values(three.run(lambda name: Trainer(name).fit())) == [(name, 10, 55) for name in "abc"]
+
+
+def test_own_resume_logic(three: Threads) -> None:
+    def script(name: str) -> float:
+        run = NumpyRun(Model(1))
+        return [epoch(run, number) for number in run.epochs(range(name == "c", 4))][-1]
+
+    assert values(three.run(script)) == [30] * 3
+
+
+def test_own_resume_logic_over_steps(three: Threads) -> None:
+    def script(name: str) -> float:
+        run = NumpyRun(model := Model(1))
+        for number in run.steps(range(4 * (name == "c"), 10)):
+            step(run, run.split(BATCHES[0]), number)
+        return float(model.weights[0])
+
+    assert values(three.run(script)) == [45] * 3
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+def test_the_code_after_a_loop_has_its_last_batch_after_any_resume(
+    steps: int, tmp_path: Path
+) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(Model(1), seen := list[Any]())
+        for _ in run.epochs(2):
+            for batch in run.steps(BATCHES[:steps]):
+                step(run, batch)
+            seen.append((batch.index, batch.loss))
+        return seen
+
+    expected = alone(script, group := SavingGroup(tmp_path))
+    assert len(group.saved) > 2
+    assert [alone(script, SavingGroup(start=one)) for one in group.saved] == [expected] * len(
+        group.saved
+    )
+
+
+def test_random_numbers_depend_on_neither_a_branch_nor_a_join(three: Threads) -> None:
+    def script(name: str) -> list[float]:
+        run = NumpyRun(Model(1), drawn := list[float]())
+        for _ in run.epochs(3):
+            drawn.append(random.random())
+            for batch in run.steps(BATCHES):
+                drawn.append(random.random())
+                _ = run.is_main and random.random()
+                step(run, batch)
+                drawn.append(random.random())
+            _ = run.is_main and random.random()
+            run.barrier()
+            drawn.append(random.random())
+        return drawn
+
+    assert values(three.run(script)) == [expected := alone(script)] * 3
+    assert len(set(expected)) == len(expected)
+
+
+# The main worker decides
+
+
+def test_the_main_workers_state_reaches_its_successor(three: Threads) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(Model(1))
+        run.state.best, run.state.history = None, []
+        for number in run.epochs(3):
+            assert (name, number) != ("a", 2), "killed"
+            run.state.noisy = epoch(run) + ord(name) * 1e-12
+            if run.is_main:
+                run.state.best = run.state.best or name
+                run.state.history.append(name)
+        return dict(run.state.items())
+
+    results = three.run(script)
+    expected = {"best": "a", "history": ["a", "a", "b"], "noisy": 15 + ord("b") * 1e-12}
+    assert results["b"].result() == results["c"].result() == expected
+
+
+def test_early_stop_in_main(three: Threads) -> None:
+    def script(name: str) -> float:
+        run, stop = NumpyRun(Model(1)), False
+        for _ in run.epochs(6):
+            weight = epoch(run)
+            if run.is_main:
+                stop = weight > 12
+            if run.broadcast(stop):
+                break
+        return weight
+
+    assert values(three.run(script)) == [15] * 3
+
+
+@pytest.mark.parametrize(("dies", "steps"), [(False, 8), (True, 10)])
+def test_time_budget(dies: bool, steps: int, three: Threads) -> None:
+    def script(name: str) -> int:
+        run, deadline = NumpyRun(Model(1)), {"a": 7, "b": 9, "c": 0}[name]
+        for now in run.steps(10**6):
+            step(run, run.split(BATCHES[0]))
+            assert not (dies and name == "a" and now == 6), "killed"
+            if run.broadcast(now >= deadline):
+                break
+        return run.step
+
+    results = three.run(script)
+    assert results["b"].result() == results["c"].result() == steps
+
+
+def test_reload_best_between_phases(three: Threads, tmp_path: Path) -> None:
+    def script(name: str) -> list[float]:
+        run = NumpyRun(model := Model(1))
+        for number in run.epochs(3):
+            epoch(run)
+            if run.is_main and number < 2:
+                np.save(tmp_path / "best.npy", model.weights)
+        model.weights[:] = run.broadcast(np.load(tmp_path / "best.npy") if run.is_main else None)
+        return run.evaluate(BATCHES, lambda _: float(model.weights[0]))
+
+    assert values(three.run(script)) == [[10] * 5] * 3
+
+
+def test_a_shared_validation_never_mixes_two_models(tmp_path: Path) -> None:
+    def script(name: str) -> None:
+        epoch(run := NumpyRun(model := Model(1)))
+        model.weights += bool(run.is_main)
+        run.evaluate(BATCHES, len)
+
+    error = Threads(tmp_path, b=("prepare", 1)).run(script)["a"].exception()
+    assert "differ in Model.weights" in str(error)
+
+
+def test_a_worker_that_catches_up_gets_the_recorded_results(three: Threads) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(Model(1))
+        folder = run.broadcast(name)
+        for number in run.epochs(2):
+            factor = run.broadcast(number + 1 if run.is_main else None)
+            if run.is_main:
+                run.state.extra = 10 * number
+            run.barrier()
+            weight = epoch(run, factor + run.state.extra)
+        return folder, weight
+
+    assert values(three.run(script)) == [("a", 65)] * 3
+
+
+@pytest.mark.parametrize("wait", [NumpyRun.barrier, lambda run: run.broadcast(None)])
+def test_the_run_rolls_back_if_nobody_has_run_the_main_workers_code(
+    wait: Any, tmp_path: Path
+) -> None:
+    def script(name: str) -> None:
+        epoch(run := NumpyRun(Model(1)))
+        assert not run.is_main, "killed"
+        wait(run)
+
+    with pytest.raises(TryAgain, match="main worker was lost"):
+        Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
+
+
+def test_skipped_code_of_the_main_worker_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(name: str) -> None:
+        run = NumpyRun(Model(1))
+        for _ in run.epochs(2):
+            epoch(run)
+            assert not (run.is_main and name == "a"), "killed"
+
+    Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
+    assert caplog.text.count("was lost at the end of epoch") == 1
+
+
+# Admission
+
+
+class Shuffled:
+    """Batches whose order comes from a generator of their own."""
+
+    def __init__(self) -> None:
+        self.rng = random.Random(0)
+
+    def __len__(self) -> int:
+        return 5
+
+    def __iter__(self) -> Any:
+        return (BATCHES[0] * number for number in self.rng.sample(range(99), 5))
+
+
+def frozen_target_per_epoch(name: str) -> float:
+    run, data = NumpyRun(model := Model(1)), Shuffled()
+    for _ in run.epochs(3):
+        target = model.weights[0] + 1
+        weight = epoch(run, target, data)
+    return weight
+
+
+def labels_from_the_model(name: str) -> float:
+    run = NumpyRun(model := Model(1))
+    return [epoch(run, 1, [x + model.weights for x in BATCHES]) for _ in run.epochs(3)][-1]
+
+
+@pytest.mark.parametrize("script", [frozen_target_per_epoch, labels_from_the_model])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_an_epoch_that_opens_with_a_large_model_admits_workers_only_at_its_start(
+    script: Any, is_large: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_large:
+        monkeypatch.setattr("nodes.frameworks.loop.script.EPOCH_MARK_BYTES", 0)
+    threads = Threads(tmp_path, b=IN_EPOCH_1, c=("epoch_start", 3))
+    results = threads.run(script)
+    assert results["a"].result() == results["c"].result() == alone(script)
+    assert threads.confirmed == ({"a", "c"} if is_large else {"a", "b", "c"})
+    assert bool(threads.computed["b"]) != is_large
+
+
+def counting(name: str) -> float:
+    run, iteration = NumpyRun(model := Model(1)), 0
+    for batch in run.steps(BATCHES * 2):
+        iteration += 1
+        step(run, batch, iteration)
+    return float(model.weights[0])
+
+
+def test_a_newcomer_with_another_gradient_computes_nothing(tmp_path: Path) -> None:
+    results = (threads := Threads(tmp_path, b=("step", 5))).run(counting)
+    with pytest.raises(NotAdmitted, match=r"gradient.*`counting\.iteration`"):
+        results["b"].result()
+    assert (results["a"].result(), threads.computed["b"]) == (55, [])
+
+
+def test_a_resume_names_the_variables_that_it_has_lost(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    alone(counting, group := SavingGroup(tmp_path))
+    assert not caplog.text
+    alone(counting, SavingGroup(start=group.saved[5]))
+    assert "`counting.iteration`" in caplog.text
+
+
+def test_a_newcomer_with_a_shorter_loop_is_not_admitted(three: Threads) -> None:
+    def script(name: str) -> float:
+        run = NumpyRun(Model(1))
+        return [epoch(run) for _ in run.epochs(4 - (name == "c"))][-1]
+
+    results = three.run(script)
+    with pytest.raises(NotAdmitted, match="lengths"):
+        results.pop("c").result()
+    assert values(results) == [20, 20]
+
+
+@pytest.mark.parametrize("number", [5, 7])
+def test_a_late_worker_with_other_data_leaves_no_trace(number: int, tmp_path: Path) -> None:
+    def script(name: str) -> float:
+        run = NumpyRun(model := Model(1))
+        for _ in run.steps(10):
+            step(run, run.split(BATCHES[0] + ((name, run.step) == ("b", number))))
+        return float(model.weights[0])
+
+    results = Threads(tmp_path, b=("step", 5)).run(script)
+    with pytest.raises(NotAdmitted, match="examples"):
+        results["b"].result()
+    assert results["a"].result() == 10
+
+
+def test_members_repeat_the_comparison(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def script(name: str) -> None:
+        run = NumpyRun(Model(1))
+        for count, batch in enumerate(run.steps(BATCHES * 2)):
+            step(run, batch, 1 + (count > 6))
+
+    monkeypatch.setattr("nodes.frameworks.loop.budget.FREE_SECONDS", 1000)
+    results = Threads(tmp_path, b=("step", 3)).run(script)
+    assert isinstance(results["b"].exception(), NotAdmitted)
+    assert results["a"].exception() is None
+    assert "may have been wrong" in caplog.text
+
+
+def test_noise_that_no_worker_can_repeat_turns_nobody_away(tmp_path: Path) -> None:
+    def script(name: str) -> None:
+        run, noise = NumpyRun(Model(64)), np.random.default_rng(ord(name))
+        for batch in run.steps(BATCHES):
+            for _ in batch:
+                run.backward(1.0, 1 + 1e-6 * noise.standard_normal(64, np.float32))
+
+    assert values(Threads(tmp_path, b=("step", 2)).run(script)) == [None, None]
