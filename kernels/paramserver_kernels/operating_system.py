@@ -10,6 +10,7 @@ import ctypes
 import fcntl
 import mmap
 import os
+import platform
 import resource
 import signal
 import socket
@@ -72,6 +73,17 @@ def cpu_flags() -> set[str]:
     lines = {line for line in _read("/proc/cpuinfo").splitlines() if line.startswith("flags")}
     flags = [set(line.partition(":")[2].split()) for line in lines]
     return set.intersection(*flags) if flags else set()
+
+
+def apple_chip() -> str:
+    """Return the name of a Mac's processor, such as "Apple M2 Pro", or "" on another machine."""
+    if platform.system() != "Darwin":
+        return ""
+    command = ["/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string"]
+    try:
+        return subprocess.check_output(command, text=True, timeout=10).strip()
+    except (OSError, subprocess.SubprocessError):
+        return f"the chip of {platform.node()}"  # which must not pass for another Mac's
 
 
 def gpu_counts() -> dict[str, int]:

@@ -6,7 +6,7 @@ sum over a worker's microbatches is copied to the host.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,7 +16,7 @@ import numpy as np
 
 from nodes.frameworks.group import Collective
 from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
-from nodes.frameworks.loop import Microbatch, SubtreeSum
+from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeSum
 from paramserver.errors import UserError
 
 FLOAT_TYPES = ("float32", "bfloat16", "float16")
@@ -38,8 +38,8 @@ class Structure(NamedTuple):
 
 
 @jax.jit
-def _flatten(leaves: list[Any], factor: Any) -> list[Any]:
-    return [leaf.astype(jnp.float32).reshape(-1) * factor for leaf in leaves]
+def _flatten(leaf: Any, factor: Any) -> Any:
+    return leaf.astype(jnp.float32).reshape(-1) * factor
 
 
 @partial(jax.jit, static_argnums=0)
@@ -78,9 +78,11 @@ class JaxGradients:
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         """Prepare for the body of the script's loop."""
+        # The gradient is these leaves times the factor. Scaling all at once would take a further copy.
         self._fresh: list[Any] = []
+        self._factor = 1.0
         self._aux: list[Any] | None = None
-        self._changes.seed(microbatch.seed)
+        self._changes.seed(microbatch)
 
     def add(self, microbatch: Microbatch, grads: Any, aux: Any, factor: float) -> None:
         """Add ``grads`` times ``factor`` to the current microbatch's gradient."""
@@ -96,19 +98,36 @@ class JaxGradients:
                 "run.accumulate() got other pytrees than in this loop's first step: give each "
                 "model its own loop over the batch, and call prepare() again for a new phase"
             )
-        if factor and not microbatch.is_probe:
-            flat = _flatten(leaves, np.float32(factor))
-            self._fresh = jax.tree.map(jnp.add, self._fresh, flat) if self._fresh else flat
+        if microbatch.is_probe:
+            roundings = [ROUNDING[str(leaf.dtype)] for leaf in leaves]
+            microbatch.rounding = max([microbatch.rounding, *roundings])
+        if factor and self._fresh:
+            for index, leaf in enumerate(leaves):
+                self._fresh[index] = self._take(index) + _flatten(leaf, np.float32(factor))
+            self._factor = 1.0
+        elif factor:
+            self._fresh, self._factor = leaves, factor
+
+    def _take(self, index: int) -> Any:
+        leaf, self._fresh[index] = self._fresh[index], None
+        return _flatten(leaf, np.float32(self._factor))
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
         """Hand on the gradient, and return the size, the auxiliary values and the changed variables."""
         changed = self._changes.take()
         for index in range(len(self.sizes)):
-            sums.add(index, self._fresh[index] if self._fresh else None)
+            sums.add(index, self._take(index) if self._fresh else None)
         for collective, index, array in self._copying:
             collective.send(index, np.asarray(array))
         self._fresh, self._copying = [], []
         return microbatch.examples, self._aux if microbatch.weight else None, changed
+
+    def offload(self, array: Any) -> Callable[[], Any]:
+        """Copy a partial sum to the host, and return a function that brings it back to its device."""
+        # A committed gradient would make the script's own functions compile again.
+        return partial(
+            jax.device_put, np.asarray(array), array.sharding if array.committed else None
+        )
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         """Start copying a finished sum to the host, from where `stop` passes it to the collective."""

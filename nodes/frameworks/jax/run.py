@@ -24,14 +24,14 @@ from nodes.frameworks.jax.state import (
     named_leaves,
     value_of,
 )
-from nodes.frameworks.jax.variables import Changes, fold_in
-from nodes.frameworks.loop import Batch, ModelTensors, Run, check_sizes
+from nodes.frameworks.jax.variables import Changes, keys_for
+from nodes.frameworks.loop import ROUNDING, Body, Microbatch, ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
 from paramserver.errors import UserError
-from paramserver_kernels.operating_system import allowed_cores
+from paramserver_kernels.operating_system import allowed_cores, apple_chip
 
-TOLERANCE = 1e-3
-"""The relative difference between two losses that is put down to rounding."""
+MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
+"""The type in which each platform multiplies float32 matrices by default."""
 
 
 def prepare(
@@ -87,6 +87,14 @@ def prepare(
 class JaxRun(Run):
     """The object through which a JAX script takes part in its run. Create it with `prepare`."""
 
+    _split_remedy = (
+        f"draw random numbers from run.key, not from one key per step; {Run._split_remedy}"
+    )
+    _repeat_remedy = (
+        "use run.key for random numbers and aux= for batch statistics, and pass all NNX objects to "
+        "prepare()"
+    )
+
     def __init__(
         self, objects: Sequence[Any], microbatches: int | None, limit: int | None, seed: int
     ) -> None:
@@ -122,7 +130,7 @@ class JaxRun(Run):
     @property
     def key(self) -> Any:
         """The current microbatch's random key. It does not depend on the worker that computes it."""
-        return fold_in([self._root], self._current_microbatch("run.key").seed)[0]
+        return keys_for([self._root], self._current_microbatch("run.key"))[0]
 
     def accumulate(
         self, loss: Any, grads: Any, *, aux: Any = None, weight: Any = None, reduction: str = "mean"
@@ -144,7 +152,7 @@ class JaxRun(Run):
         microbatch = self._current_microbatch("run.accumulate()")
         if isinstance(loss, (jax.core.Tracer, tuple)) or np.ndim(loss):
             raise UserError("run.accumulate() needs the loss as a scalar, outside of jax.jit")
-        microbatch.is_known &= weight is not None or reduction == "sum"
+        weight = None if weight is None else float(weight)
         assert self._collecting is not None
         factor = microbatch.record_loss(float(loss), weight, reduction)
         self._collecting.add(microbatch, grads, aux, factor)
@@ -164,33 +172,29 @@ class JaxRun(Run):
             raise UserError(f"read {what} after a step's loop that calls run.accumulate()")
         return self._collecting.result
 
-    def _rehearse(self, batch: Batch, place: str) -> Iterator[Any]:
-        """Execute a loop's body twice on one microbatch, when this worker first comes to that loop.
+    def _rehearse(self, body: Body, place: str) -> Iterator[Any]:
+        """Execute a loop's body as a probe, when this worker first comes to that loop.
 
         The worker thus learns the gradient's structure, which it needs even if it gets no microbatch.
-        And since both executions get the same input, a difference between their losses is carried
-        from one microbatch to the next, and would depend on the number of workers.
         """
         if (loop := (place, self._passes)) in self._structures:
             self._structure = self._structures[loop]
             return
         self._structure = None
-        for span in self._spans(batch.sizes):  # the body may skip some microbatches
-            gradients, losses = self._gradients(), []
-            part = self._pieces(self.step, span, batch.sizes)[0]
-            for _ in range(2):
-                done = yield from batch.probe(part, gradients)
-                losses.append(float(done.means + done.sums))
-            if abs(losses[0] - losses[1]) > TOLERANCE * abs(losses[0]):
-                raise UserError(
-                    "the loss depends on the microbatches that this worker has computed before: use "
-                    "run.key for random numbers and aux= for batch statistics, and pass all NNX "
-                    "objects to prepare()"
-                )
-            if gradients.structure is not None:
-                self._require_state_for(gradients.structure)
+        for part in body.pieces():  # the body may skip some microbatches
+            yield from body.measure(part)
+            assert self._collecting is not None
+            if (structure := self._collecting.structure) is not None:
+                self._require_state_for(structure)
+                self._structure = structure
                 break
-        self._structure = self._structures[loop] = gradients.structure
+        self._structures[loop] = self._structure
+
+    @contextlib.contextmanager
+    def _probing(self, probe: Microbatch) -> Iterator[None]:
+        probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
+        probe.has_batch_statistics = self._description.uses_batch_statistics
+        yield
 
     def _require_state_for(self, structure: Structure) -> None:
         saved = Counter(getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(self._tree))
@@ -199,12 +203,6 @@ class JaxRun(Run):
                 f"the run does not know the parameter of shape {list(next(iter(missing)))}, which a "
                 "joining worker needs: pass it to prepare(), or keep it in run.state"
             )
-
-    def _is_combined(self, value: Any) -> bool:
-        leaves = {id(leaf) for leaf in named_leaves(self._tree).values() if is_variable(leaf)}
-        return is_mutable(value) and all(
-            id(leaf) in leaves for leaf in named_leaves(value).values()
-        )
 
     def _gradients(self) -> JaxGradients:
         self._collecting = JaxGradients(
@@ -266,4 +264,6 @@ def _device_name() -> str:
     if device.platform == "cpu":  # XLA splits its sums by its number of threads
         threads = os.environ.get("PJRT_NPROC") or len(allowed_cores())
         name = f"CPU, {threads} thread{'s' * (str(threads) != '1')}"
+    if chip := apple_chip():
+        name = f"{chip} {name}"
     return f"JAX {jax.__version__} on {name}"

@@ -18,17 +18,41 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
+import jax.extend.random
 import jax.numpy as jnp
 import numpy as np
 
 from nodes.frameworks.jax.state import JAX, is_kind, is_variable, named_leaves, value_of
+from nodes.frameworks.loop import Microbatch
 from nodes.frameworks.state import encode
 from paramserver.errors import UserError
 
+UNIFORM = 0.4
+"""What a key without noise draws from [0, 1). Dropout keeps all units, and normal noise is not 0."""
 
-def fold_in(keys: Sequence[Any], seed: int) -> list[Any]:
-    """Derive new arrays of random keys from ``keys`` and a seed of 63 bits."""
-    return list(_fold_in(list(keys), np.array(divmod(seed, 1 << 32), np.uint32))) if keys else []
+
+def _constant_bits(key: Any, width: int, shape: Sequence[int]) -> Any:
+    return jnp.full(shape, np.array(int(UNIFORM * 2**width), f"uint{width}"))
+
+
+_WITHOUT_NOISE = jax.extend.random.define_prng_impl(
+    key_shape=(2,),
+    seed=lambda seed: jnp.zeros(2, jnp.uint32),
+    split=lambda key, shape: jnp.zeros((*shape, 2), jnp.uint32),
+    random_bits=_constant_bits,
+    fold_in=lambda key, data: key,
+    name="constant",
+    tag="constant",
+)
+
+
+def keys_for(keys: Sequence[Any], microbatch: Microbatch) -> list[Any]:
+    """Derive a microbatch's arrays of random keys from ``keys``."""
+    if microbatch.without_noise:
+        zeros = (np.zeros((*key.shape, 2), np.uint32) for key in keys)
+        return [jax.random.wrap_key_data(data, impl=_WITHOUT_NOISE) for data in zeros]
+    words = np.array(divmod(microbatch.seed, 1 << 32), np.uint32)
+    return list(_fold_in(list(keys), words)) if keys else []
 
 
 @jax.jit
@@ -69,10 +93,11 @@ class Changes:
         leaves = named_leaves(self._state).items()
         return dict({id(v) if is_variable(v) else k: (k, v) for k, v in leaves}.values())
 
-    def seed(self, seed: int) -> None:
+    def seed(self, microbatch: Microbatch) -> None:
         """Give the random streams the keys of a microbatch."""
         names = [name for name, leaf in self._leaves.items() if is_kind(leaf, "RngKey")]
-        for name, key in zip(names, fold_in([self._before[n] for n in names], seed), strict=True):
+        keys = keys_for([self._before[name] for name in names], microbatch)
+        for name, key in zip(names, keys, strict=True):
             self._leaves[name].set_raw_value(key)
 
     def find(self, *ignored: str) -> dict[str, Any]:

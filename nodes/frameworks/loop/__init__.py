@@ -7,15 +7,29 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `run` has `Run`, the base class of the objects that ``prepare`` returns. Start reading there.
 - `base` has the part of `Run` that concerns a single step, and the methods that a framework provides.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
+- `body` executes that loop's body, also as a probe, whose result `measurements` summarizes.
+- `checks` and `split_check` verify with probes that a step does not depend on the workers.
+- `budget` limits the time that all checks take.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `drift` checks that the workers still have the same state.
 - `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
-- `variables` refuses code that reads one worker's results as if they were the step's.
 """
 
 from nodes.frameworks.loop.base import ModelTensors
 from nodes.frameworks.loop.batch import Batch
+from nodes.frameworks.loop.body import Body
+from nodes.frameworks.loop.measurements import ROUNDING
 from nodes.frameworks.loop.run import Run, check_sizes
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 
-__all__ = ["Batch", "Gradients", "Microbatch", "ModelTensors", "Run", "SubtreeSum", "check_sizes"]
+__all__ = [
+    "ROUNDING",
+    "Batch",
+    "Body",
+    "Gradients",
+    "Microbatch",
+    "ModelTensors",
+    "Run",
+    "SubtreeSum",
+    "check_sizes",
+]

@@ -22,7 +22,6 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import StepSummary, Total
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.loop.sums import Gradients, Microbatch
-from nodes.frameworks.loop.variables import MicrobatchLoop
 from nodes.frameworks.state import (
     Framework,
     decode,
@@ -45,6 +44,19 @@ class RunBase(ABC):
 
     _phase: dict[str, Any]
     """What is saved about this call of ``prepare``; see `Script.prepare`."""
+    _falls_back_to_whole_batches = False
+    """An adapter sets this, so that a failed split check keeps batches whole instead of refusing."""
+    _split_remedy = (
+        'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum; '
+        "compute statistics of the batch before the loop; mask any padding, and keep the examples in "
+        "the first dimension; or accept gradient accumulation, as for in-batch negatives, with "
+        "microbatches=N in prepare() and the number of examples as weight="
+    )
+    _repeat_remedy = (
+        "pass the random generators and the modules that the loop uses to prepare(), and update "
+        "running values after the loop"
+    )
+    """The advice for a failed check, which a framework or an adapter may replace."""
 
     def __init__(
         self,
@@ -66,7 +78,7 @@ class RunBase(ABC):
         self._in_step = False
         self._in_microbatches = False
         self._passes = 0  # the loops over microbatches that have ended in this step
-        self._loops: dict[tuple[str, int], MicrobatchLoop] = {}
+        self._check_seconds = 0.0  # the duration of the last check of a loop
         self._generators = [one for one in objects if is_generator(one)]
 
     @property
@@ -74,18 +86,28 @@ class RunBase(ABC):
         """The index of the current step, counted from 0 since ``prepare``."""
         return int(self._phase["step"])
 
-    def log(self, **metrics: Any) -> None:
+    def log(self, *, weight: Any = None, **metrics: Any) -> None:
         """Report scalar metrics to the progress output, the status page and the trackers.
 
         In the loop over microbatches, pass means over the microbatch. `Batch.metrics` then has their
         means over the step. Elsewhere in a step, the values count for that step. Outside a step, they
         count as the results of a validation.
+
+        Args:
+            weight: In the loop over microbatches, the number of terms in these means, such as tokens.
+                The default is the number of examples, whatever the weight of the loss is.
+            **metrics: The values by name.
         """
         if self._microbatch is not None and "loss" in metrics:
             raise UserError('run.log(): the run reports "loss" itself; choose another name')
         if self._microbatch is not None:
-            self._microbatch.metrics |= metrics
+            weight = self._microbatch.examples if weight is None else weight
+            self._microbatch.metrics |= {name: (value, weight) for name, value in metrics.items()}
             return
+        if weight is not None:
+            raise UserError(
+                "run.log() takes weight= only in the loop over a batch, and not as a metric"
+            )
         values = {name: float(value) for name, value in metrics.items()}
         if self._summary is not None:
             self._summary = self._summary._replace(metrics={**self._summary.metrics, **values})
@@ -108,7 +130,22 @@ class RunBase(ABC):
     @property
     def _steps_alone(self) -> bool:
         """True if a step needs no other worker, so that its gradients can stay on the device."""
-        return self._script.is_local or self._takes_local_steps
+        return self._takes_local_steps or len(self._script.group.members) == 1
+
+    @property
+    def _has_fixed_microbatches(self) -> bool:
+        """True if the user has chosen the number of microbatches, in the script or for the run."""
+        settings = self._script.settings
+        return bool(self._description.microbatches or (settings and settings.train.microbatches))
+
+    @property
+    def _keeps_batches_whole(self) -> bool:
+        return not self._splits_batches or "whole_batches" in self._phase
+
+    @property
+    def _checked_microbatches(self) -> int | None:
+        """The number at which a split check has fixed the microbatches, unless the user has."""
+        return None if self._has_fixed_microbatches else self._phase.get("microbatches")
 
     def _seed(self, *keys: object) -> int:
         return xxhash.xxh3_64_intdigest(repr((self._phase["seed"], keys)).encode()) >> 2
@@ -119,8 +156,10 @@ class RunBase(ABC):
         A part is a microbatch, or all of one worker's microbatches; see `Group.merged`.
         """
         group, examples = self._script.group, sum(counts)
+        if self._checked_microbatches or self._keeps_batches_whole:
+            return self._split(counts, self._checked_microbatches or 1)
         wanted = self._description.microbatches or group.microbatches
-        if self._splits_batches and sum(group.merged) == wanted <= examples // self._min_examples:
+        if sum(group.merged) == wanted <= examples // self._min_examples:
             edges = (examples * end // wanted for end in itertools.accumulate([0, *group.merged]))
             return [Span(*pair) for pair in itertools.pairwise(edges)]
         return self._split(counts, wanted)
@@ -129,7 +168,9 @@ class RunBase(ABC):
         spans, start = list[Span](), 0
         for count in counts:
             parts = min(-(-microbatches // self._accumulate), count // self._min_examples)
-            spans += Span(start, start + count).split(max(parts, 1) if self._splits_batches else 1)
+            spans += Span(start, start + count).split(
+                1 if self._keeps_batches_whole else max(parts, 1)
+            )
             start += count
         return spans
 
@@ -137,7 +178,7 @@ class RunBase(ABC):
         """Return the examples of a part, in pieces that lie in one batch each and fit in memory."""
         group, pieces = self._script.group, list[Span]()
         limit = self._max_examples or max(len(span), 1)
-        if group.merged:
+        if group.merged and not self._checked_microbatches:
             limit = min(limit, max(1, *map(len, self._split(counts, group.initial_microbatches))))
         cuts = [end for end in itertools.accumulate(counts) if span.start < end < span.stop]
         for start, stop in itertools.pairwise([span.start, *dict.fromkeys(cuts), span.stop]):
@@ -193,13 +234,21 @@ class RunBase(ABC):
     def _gradients(self) -> Gradients:
         """Return the object that collects the gradients in the next loop over microbatches."""
 
-    def _rehearse(self, batch: Any, place: str) -> Iterator[Any]:
-        """Yield the microbatches of any `Batch.probe` that `_gradients` needs first."""
+    def _rehearse(self, body: Any, place: str) -> Iterator[Any]:
+        """Yield the microbatches of any probe of a `Body` that `_gradients` needs first."""
         return iter(())
 
-    def _is_combined(self, value: Any) -> bool:
-        """Return True for an object whose changes in the microbatches `_gradients` deals with."""
-        return False
+    def _probing(self, probe: Microbatch) -> contextlib.AbstractContextManager[object]:
+        """Return the context in which the body of the script's loop is executed as a probe."""
+        return contextlib.nullcontext()
+
+    def _row_gradients(self, tree: Any) -> Mapping[str, tuple[Any, Any]]:
+        """Return the ids and gradients of each sparse table in a result of `Gradients.stop`."""
+        return {}
+
+    def _attribute_checksums(self) -> dict[str, int]:
+        """Return a hash of each of the models' attributes that is saved, but is in no state dict."""
+        return {}
 
     def _open_source(self, data: Iterable[Any], predict: Predict) -> BatchSource:
         return open_source(data, self._script.framework, self._script.generators, predict)

@@ -8,47 +8,46 @@ total does not depend on who computed what.
 
 from __future__ import annotations
 
-import logging
 import math
 import sys
-from bisect import bisect
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
-from types import FrameType
 from typing import Any, NamedTuple
 
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.base import RunBase
+from nodes.frameworks.loop.body import Body
+from nodes.frameworks.loop.checks import LoopChecks
 from nodes.frameworks.loop.rounds import LocalRounds
-from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum, weighted_means
-from nodes.frameworks.loop.variables import MicrobatchLoop
+from nodes.frameworks.loop.sums import (
+    Gradients,
+    Microbatch,
+    SubtreeSum,
+    checked_weight,
+    weighted_means,
+)
 from nodes.frameworks.state import decode, encode
-from nodes.frameworks.state.source import Flow
 from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
-log = logging.getLogger(__name__)
-
 MAX_TRIES = 4
 """How often a step is computed if its gradient is not finite, although each worker's own is."""
-SUM_TOLERANCE = 0.1
-"""A loss counts as a sum if it is within this fraction of the sum of its halves' losses."""
-MEAN_TOLERANCE = 0.03
-"""A loss is no mean if it differs by this fraction from the mean of its halves' losses."""
+_PARTLY_NAN = (
+    "only some microbatches of step {} have a loss of NaN: if they have no targets, pass the number of "
+    "targets as weight="
+)
 
 
 class _Record(NamedTuple):
     """What all workers learn about a `Microbatch`. Its ``tree`` is from `Gradients.stop`."""
 
     weight: float
-    targets: float
     means: float
     sums: float
-    metrics: dict[str, float]
+    metrics: dict[str, tuple[float, float]]
     calls: int
     is_invalid: bool
     tree: Any
@@ -80,13 +79,13 @@ class Batch:
     ) -> None:
         self.index = run._script.loops[-1].index
         self.size = examples.count
-        self.sizes: Sequence[int] = getattr(examples, "counts", [self.size])
+        self._body = Body(run, examples)
+        self.sizes = self._body.sizes
         self.outputs: list[Any] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
         self._rounds = rounds
-        self._is_strict = False
-        self._step, self._generators = run.step, run._generators
+        self._step = run.step
         self._metrics: dict[str, float] | None = None
 
     @property
@@ -108,41 +107,31 @@ class Batch:
         frame = sys._getframe(1)
         if frame.f_code.co_qualname == "tqdm.__iter__" and frame.f_back:
             frame = frame.f_back
-        self.check_variables(frame)
         return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
-    def check_variables(self, frame: FrameType, flow: Flow | None = None) -> None:
-        """Check the script's loop that is about to get the microbatches; see `MicrobatchLoop`."""
-        run = self._run
-        if (key := (frame.f_code.co_filename, frame.f_lineno)) not in run._loops:
-            run._loops[key] = MicrobatchLoop(frame, run._is_combined, flow)
-        self._is_strict = run._description.microbatches is None
-        self._generators = [*run._generators, *run._loops[key].generators(frame)]
-
-    def microbatches(self, place: str, *, never_empty: bool = False) -> Iterator[Any]:
-        """Yield this worker's microbatches.
+    def microbatches(self, place: str) -> Iterator[Any]:
+        """Yield the probes of any check that is due, and then this worker's microbatches.
 
         Args:
             place: Names the loop, such as "train.py:31".
-            never_empty: If this worker gets no microbatch, yield a `probe` instead. That is for a
-                script that reaches its optimizer only through a microbatch's forward pass.
         """
-        run, self._metrics, self._has_yielded = self._run, None, False
+        run, self._metrics = self._run, None
         run._begin_microbatches(self._step)
-        yield from run._rehearse(self, place)
+        yield from run._rehearse(self._body, place)
         # What earlier steps have shown about this loop. All workers know the same.
-        known = run._phase["places"].setdefault(place, {"calls": 0, "unit": 1.0, "probed": False})
+        known = run._phase["places"].setdefault(
+            place, {"calls": 0, "unit": 1.0, "visits": [], "warned": []}
+        )
+        checks = LoopChecks(self._body, place, known)
+        yield from checks.run_if_due()
         self._spans = run._spans(self.sizes)
         parts, gradients, rounds = len(self._spans), run._gradients(), self._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
-        whole = (
-            self.size / examples if rounds else 1.0
-        )  # scales a local step's sums up to the step's
+        # This factor scales a local step's sums up to the step's.
+        whole = self.size / examples if rounds else 1.0
         try:
             total, records = yield from self._reduce(place, known, parts, own, gradients)
-            if never_empty and not self._has_yielded:
-                yield from self.probe(Part(0, min(run._min_examples, self.sizes[0]), 0), gradients)
             counted = [record for record in records if record.calls] or records
             weight, unit = sum(record.weight for record in counted), self.size * known["unit"]
             scale = (
@@ -153,18 +142,23 @@ class Batch:
             gradients.close()
         self.outputs = [record.output for record in records]
         loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
-        self._metrics = weighted_means((r.metrics, r.targets) for r in counted)
+        if math.isnan(loss) and any(math.isfinite(record.means) for record in counted):
+            checks.warn_once({"nan": _PARTLY_NAN.format(self._step)})
+        logged = [item for record in records for item in record.metrics.items()]
+        self._metrics = weighted_means(({name: mean}, terms) for name, (mean, terms) in logged)
         self._metrics["loss"] = loss + whole * sum(r.sums for r in records)
         if weight:  # a power of two, so that scaling by it is exact
             known["unit"] = 2.0 ** max(round(math.log2(weight / examples)), 0)
         if known["calls"] >= 0:
             known["calls"] = max(known["calls"], *(record.calls for record in records))
-        known["probed"] |= not self._script.is_local
         run._end_microbatches(self.size, self._metrics, total)
         if rounds:
             self._metrics = rounds.end_microbatches(
                 place, self._examples, examples, self._metrics, probes=self._compares_content
             )
+        else:
+            for name, _ in logged:
+                self._metrics.setdefault(name, math.nan)  # all its weights were zero
 
     def _reduce(
         self,
@@ -181,9 +175,11 @@ class Batch:
         for _ in range(MAX_TRIES):
             if self._rounds:
                 collective = LocalGroup().begin(label, len(own), gradients.sizes)
+            elif run._steps_alone:
+                collective = _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
             else:
                 compared = self._examples if self._compares_content else None
-                note = b"" if script.is_local else encode(run._note(compared), script.framework)
+                note = encode(run._note(compared), script.framework)
                 collective = script.group.begin(label, parts, gradients.sizes, note, stream)
             total = yield from self._compute(collective, known, parts, own, gradients)
             records = [
@@ -237,26 +233,19 @@ class Batch:
                 for i in indices[work.start : work.stop]
             ]
             send = partial(gradients.send, collective)
-            sums, notes = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send), []
+            sums = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send, gradients.offload)
+            notes = []
             for own in pieces:
                 records = []
                 for part in own:
-                    done = self._microbatch(part, self.size * known["unit"], max(known["calls"], 0))
-                    tree = yield from self._yield(self.load(part), done, sums, gradients)
+                    done = self._body.microbatch(
+                        part, unit=self.size * known["unit"], expected_calls=max(known["calls"], 0)
+                    )
+                    tree = yield from self._body.execute(self.load(part), done, sums, gradients)
                     records.append(_record(done, tree))
                 notes.append(encode(records, framework))
-            if not (done.is_known or known["probed"] or (self._script.is_local and parts == 1)):
-                known["probed"] = True
-                yield from self._check_loss(done.examples, gradients)
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
         return work
-
-    def _microbatch(self, part: Part, unit: float, calls: int) -> Microbatch:
-        seed = self._run._seed(part.seed, self._run._passes)
-        examples, number = part.stop - part.start, bisect([*accumulate(self.sizes)], part.start)
-        size = self.sizes[min(number, len(self.sizes) - 1)]
-        fraction = examples / max(size, 1)
-        return Microbatch(examples, seed, unit, calls, is_strict=self._is_strict, fraction=fraction)
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
@@ -277,79 +266,34 @@ class Batch:
             collective.finish([b"%d" % sum(map(count, map(self.load, own))) for own in pieces], 0)
         return sum(int(bytes(part)) for part in work.parts)
 
-    def _yield(
-        self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients
-    ) -> Generator[Any, None, Any]:
-        """Execute the body of the script's loop once, and return the result of `Gradients.stop`."""
-        gradients.start(microbatch, sums)
-        self._run._microbatch, self._has_yielded = microbatch, True
-        try:
-            with self._script.generators.seeded(microbatch.seed, self._generators):
-                yield loaded
-        finally:
-            self._run._microbatch = None
-        return gradients.stop(microbatch, sums)
 
-    def probe(self, part: Part, gradients: Gradients) -> Generator[Any, None, Microbatch]:
-        """Execute the body of the script's loop on some examples, and discard their gradient."""
-        probe = Microbatch(part.stop - part.start, part.seed, is_probe=True)
-        unused = SubtreeSum(2, len(gradients.sizes), lambda *_: None)
-        yield from self._yield(self.load(part), probe, unused, gradients)
-        return probe
+class _OnDevice:
+    """The `Collective` of a sole worker. The group learns about the work, but gets no arrays."""
 
-    def _check_loss(self, examples: int, gradients: Gradients) -> Generator[Any, None, None]:
-        """Raise `UserError` if the loss of some examples is not the mean of their halves' losses.
+    def __init__(self, collective: Collective, arrays: int) -> None:
+        self._collective = collective
+        self._arrays: list[Any] = [None] * arrays
 
-        A sum would be averaged over the microbatches, and so be too small by their number. Random
-        numbers could make a mean look like a sum once, so a second seed must confirm the result. Any
-        other difference counts only if neither random numbers nor batch statistics can explain it.
-        """
-        least = 2 * self._run._min_examples
-        if (examples := max(examples, least)) > self.sizes[0]:
-            return
-        is_exact, is_sum, losses = (
-            self._is_strict and self._run._min_examples == 1,
-            True,
-            set[float](),
-        )
-        for seed in range(2):
-            probes = []
-            for span in (whole := Span(0, examples), *whole.split(2)):
-                probe = yield from self.probe(Part(span.start, span.stop, seed), gradients)
-                probes.append(({"loss": float(probe.means)}, probe.weight or 0))
-            loss, *halves = (means["loss"] for means, _ in probes)
-            error = abs(loss - weighted_means(probes[1:]).get("loss", loss))
-            losses.add(loss)
-            is_sum &= abs(loss - sum(halves)) < SUM_TOLERANCE * abs(loss) < min(map(abs, halves))
-            is_exact &= len(losses) == 1 and error > MEAN_TOLERANCE * max(map(abs, [loss, *halves]))
-            if not (is_sum or is_exact):
-                return
-        found = f"({loss:.4g}, and {halves[0]:.4g} and {halves[1]:.4g} for their halves)"
-        raise UserError(
-            f"the loss is a sum over the examples {found}, but it was passed as a mean: pass "
-            'reduction="sum" with it'
-            if is_sum
-            else f"the loss is not a mean over the examples {found}, so it depends on how the batch is "
-            "split: pass its divisor as weight=, or microbatches=N to accumulate over N fixed parts"
-        )
+    def next(self) -> Span | Total:
+        work = self._collective.next()
+        return work._replace(arrays=self._arrays) if isinstance(work, Total) else work
+
+    def send(self, index: int, array: Any) -> None:
+        self._arrays[index] = array
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        self._collective.finish(parts, examples)
 
 
 def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
-    metrics = {name: float(value) for name, value in done.metrics.items()}
+    metrics = {
+        name: (float(mean), checked_weight(terms)) for name, (mean, terms) in done.metrics.items()
+    }
     weight = done.weight if done.weight is not None else done.examples
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     losses = float(done.means), float(done.sums)
-    return (
-        weight,
-        done.targets or weight,
-        *losses,
-        metrics,
-        done.calls,
-        is_invalid,
-        tree,
-        done.output,
-    )
+    return (weight, *losses, metrics, done.calls, is_invalid, tree, done.output)
 
 
 def _next(collective: Collective) -> Span | Total:

@@ -32,6 +32,7 @@ from typing import Any
 from nodes.frameworks.data import BatchSource
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Group, LocalGroup, Place
+from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.drift import Drift
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.workers import NEWCOMER, Workers
@@ -131,6 +132,7 @@ class Script:
         self.workers = Workers(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
         self.is_local = isinstance(self._group, LocalGroup)
+        self.budget = Budget()
         self.settings = self._group.settings
         self.loops = [Loop(())]
         self.skipped_steps = 0

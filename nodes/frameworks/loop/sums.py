@@ -16,16 +16,27 @@ class SubtreeSum:
 
     Each array has a stack of partial sums, which merge like the carries of a binary counter. For
     example, the gradients a, b and c of three microbatches leave the stacks [a], [a + b] and
-    [(a + b) + c]. The arrays stay on their device, and each is passed on as soon as it is complete.
+    [(a + b) + c]. Each array is passed on as soon as it is complete.
+
+    Only the top of a stack stays on the device, and the rest waits on the host. Together with the
+    current microbatch's gradient, the device thus holds two copies, for any number of microbatches.
 
     Args:
         microbatches: The number of microbatches.
         arrays: The number of arrays in a gradient.
         send: Called with the index and the sum of each array.
+        offload: See `Gradients.offload`.
     """
 
-    def __init__(self, microbatches: int, arrays: int, send: Callable[[int, Any], None]) -> None:
+    def __init__(
+        self,
+        microbatches: int,
+        arrays: int,
+        send: Callable[[int, Any], None],
+        offload: Callable[[Any], Callable[[], Any]],
+    ) -> None:
         self._microbatches, self._send = microbatches, send
+        self._offload = offload
         self._stacks: list[list[Any]] = [[] for _ in range(arrays)]
         self._added = [0] * arrays
 
@@ -36,13 +47,17 @@ class SubtreeSum:
         is_last = added == self._microbatches
         for _ in range(len(stack) if is_last else (added & -added).bit_length() - 1):
             if (left := stack.pop()) is not None:
+                if callable(left):
+                    left = left()
                 if array is not None:
                     left += array
                 array = left
         if is_last:
             self._send(index, array)
-        else:
-            stack.append(array)
+            return
+        if stack and stack[-1] is not None and not callable(stack[-1]):
+            stack[-1] = self._offload(stack[-1])
+        stack.append(array)
 
 
 @dataclass(slots=True)
@@ -55,18 +70,24 @@ class Microbatch:
         unit: The weight at which a mean loss is not scaled; see `record_loss`.
         expected_calls: The number of losses that the body has had in earlier steps, or 0 if unknown.
             During the last one's backward pass, finished arrays may already be added and sent.
-        is_probe: True if only the loss is needed, because the run checks whether it is a mean.
-        is_strict: True if a loss that depends on how the batch is split must be refused.
+        is_probe: True if the body is executed for a check, and does not count for the step.
+        without_noise: True in a probe for which the framework makes its random numbers constant, and
+            avoids batch statistics, as far as it can.
         fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
         output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
         calls: The number of losses so far.
-        weight: The number by which the summed loss was divided, or None before the first loss.
-        targets: The weight of the logged means, if it is not that of the loss.
+        weights: For each loss, the number by which its sum was divided. It may be on the device.
+        weight: That number once the body has ended, or None without a loss.
         means: The sum of the losses that are means over the microbatch.
         sums: The sum of the losses that are sums over the microbatch.
-        metrics: The logged means.
-        is_known: False if some loss might be a sum, although the script has passed it as a mean.
+        metrics: Each logged mean, and its weight.
+        is_sum: True if a loss was declared to be a sum.
+        is_declared: True if a loss came with a weight, or is such a sum.
         is_invalid: True if an array was sent, but got a further gradient afterward.
+        loss_scale: The factor that loss scaling has put on a probe's gradient.
+        rounding: See `Measurement.rounding`.
+        has_batch_statistics: See `Measurement.has_batch_statistics`.
+        error: See `Measurement.error`.
     """
 
     examples: int
@@ -74,43 +95,67 @@ class Microbatch:
     unit: float = 1.0
     expected_calls: int = 0
     is_probe: bool = False
-    is_strict: bool = False
+    without_noise: bool = False
     fraction: float = 1.0
     output: Any = None
     calls: int = 0
+    weights: list[Any] = field(default_factory=list)
     weight: float | None = None
-    targets: float | None = None
     means: Any = 0.0
     sums: Any = 0.0
-    metrics: dict[str, Any] = field(default_factory=dict)
-    is_known: bool = True
+    metrics: dict[str, tuple[Any, Any]] = field(default_factory=dict)
+    is_sum: bool = False
+    is_declared: bool = False
     is_invalid: bool = False
+    loss_scale: float = 1.0
+    rounding: float = 0.0
+    has_batch_statistics: bool = False
+    error: str = ""
 
-    def record_loss(self, loss: Any, weight: Any, reduction: str) -> float:
+    def record_loss(self, loss: Any, weight: Any, reduction: str) -> Any:
         """Record a loss, and return the factor by which its gradient must be multiplied.
 
         A mean is multiplied by ``weight / unit``, and the step's total later by ``unit`` over the sum
-        of all weights. The unit is close to that sum, so float16 gradients keep their usual range.
+        of all weights. The unit is close to that sum, so float16 gradients keep their usual range. A
+        weight that is a tensor is not read here, and gives a tensor. A probe always computes a mean.
 
         Raises:
-            UserError: An argument is invalid, or two losses have different weights.
+            UserError: The reduction is invalid.
         """
         if reduction not in ("mean", "sum") or (reduction == "sum" and weight is not None):
             raise UserError('reduction must be "mean", or "sum" without a weight')
-        weight = float(self.examples if weight is None else weight)
-        if not 0 <= weight < math.inf:
-            raise UserError(f"the weight of a loss must be finite and at least 0, not {weight}")
-        if self.weight not in (None, weight):
-            raise UserError(
-                f"the losses of one microbatch have the weights {self.weight:g} and {weight:g}: "
-                "give each loss its own loop over the batch, or pass the same weight="
-            )
-        self.weight, self.calls = weight, self.calls + 1
+        self.is_declared |= weight is not None or reduction == "sum"
+        self.weights.append(self.examples if weight is None else weight)
+        self.calls += 1
         if reduction == "sum":
+            self.is_sum = True
             self.sums = self.sums + loss
-            return 1.0
-        self.means = self.means + loss if weight else self.means
-        return float(weight) / self.unit
+            return 1 / max(self.examples, 1) if self.is_probe else 1.0
+        self.means = self.means + loss
+        return float(self.weights[-1] > 0) if self.is_probe else self.weights[-1] / self.unit
+
+    def read_weights(self) -> None:
+        """Set `weight` after the body, when waiting for the device no longer delays a backward pass.
+
+        Raises:
+            UserError: A weight is invalid, or two losses have different weights.
+        """
+        for weight in map(checked_weight, self.weights):
+            if self.weight not in (None, weight):
+                raise UserError(
+                    f"the losses of one microbatch have the weights {self.weight:g} and {weight:g}: "
+                    "give each loss its own loop over the batch, or pass the same weight="
+                )
+            self.weight = weight
+        if not self.weight:
+            self.means = 0.0  # a mean over nothing is NaN
+
+
+def checked_weight(weight: Any) -> float:
+    """Return the weight of a loss or a metric as a number, or raise `UserError` if it is invalid."""
+    if not 0 <= (value := float(weight)) < math.inf:
+        raise UserError(f"weight= must be finite and at least 0, not {value}")
+    return value
 
 
 class Gradients(Protocol):
@@ -136,6 +181,9 @@ class Gradients(Protocol):
         Raises:
             UserError: The body did something that the other workers cannot reproduce.
         """
+
+    def offload(self, array: Any) -> Callable[[], Any]:
+        """Copy a partial sum to the host, and return a function that brings it back to its device."""
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         """Move a finished array to the host, and pass it to `Collective.send` before `stop` returns."""

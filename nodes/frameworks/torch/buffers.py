@@ -18,13 +18,16 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
+from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
 MAX_CHANGING_ELEMENTS = 1 << 22
 """A larger buffer is not copied, so it must not change in the loop over microbatches."""
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def is_normalization(module: Any) -> bool:
@@ -38,6 +41,17 @@ class _Known(NamedTuple):
     tensor: Any
     version: int
     values: Any
+
+
+def _differs(known: _Known) -> Any:
+    """Tell whether a buffer has other bits than its copy. Unlike numbers, bits make NaN equal NaN."""
+    now, before = known.tensor, known.values
+    if not TORCH.is_tensor(before) or before.itemsize not in _INTEGERS:
+        return False
+    if (now.shape, now.dtype, now.device) != (before.shape, before.dtype, before.device):
+        return True
+    now, before = (one.detach().view(_INTEGERS[one.itemsize]) for one in (now, before))
+    return not np.array_equal(now.numpy(), before.numpy()) if now.is_cpu else (now != before).any()
 
 
 class Buffers:
@@ -74,14 +88,21 @@ class Buffers:
         lazy = torch.nn.parameter.is_lazy
         self._training = [module for module in self._norms if not lazy(module.running_mean)]
         self._before = self._gather()
-        for key, (module, name) in self._others.items():
-            if self._has_changed(key):
-                tensor = module._buffers[name]
-                fits = tensor is not None and tensor.numel() <= MAX_CHANGING_ELEMENTS
-                version = tensor._version if tensor is not None else 0
-                self._known[key] = _Known(
-                    tensor, version, tensor.detach().clone() if fits else None
-                )
+        for key in self._changed():
+            module, name = self._others[key]
+            tensor = module._buffers[name]
+            fits = tensor is not None and tensor.numel() <= MAX_CHANGING_ELEMENTS
+            version = tensor._version if tensor is not None else 0
+            self._known[key] = _Known(tensor, version, tensor.detach().clone() if fits else None)
+
+    def _changed(self) -> list[str]:
+        """Return the buffers that differ from what is known about them.
+
+        No version counter notices a write through ``.data``, so the values are compared too. All
+        comparisons are queued before the first is read, so that a GPU is waited for only once.
+        """
+        flags = {key: self._has_changed(key) or _differs(self._known[key]) for key in self._others}
+        return [key for key, flag in flags.items() if flag]
 
     def _has_changed(self, key: str) -> bool:
         module, name = self._others[key]
@@ -94,7 +115,7 @@ class Buffers:
         """Return what a microbatch has made of the buffers, as a tree, and undo its changes."""
         statistics, changed = self._gather(), {}
         self._scatter(self._before)
-        for key in filter(self._has_changed, self._others):
+        for key in self._changed():
             (module, name), (tensor, _, values) = self._others[key], self._known[key]
             if values is None and tensor is not None:
                 raise UserError(
@@ -102,7 +123,9 @@ class Buffers:
                 )
             changed[key] = module._buffers[name].detach().clone()
             if tensor is not None:
-                tensor.detach().resize_as_(values).copy_(values)
+                if tensor.shape != values.shape:
+                    tensor.data = torch.empty_like(values)
+                tensor.detach().copy_(values)
                 self._known[key] = _Known(tensor, tensor._version, values)
             module._buffers[name] = tensor
         return statistics, changed

@@ -9,7 +9,7 @@ overlaps with the rest of the backward pass, as in DistributedDataParallel (Li e
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,8 @@ from paramserver.errors import UserError
 
 UNUSED, DENSE, SPARSE = range(3)
 """The kinds of gradient that a microbatch can give a parameter."""
+_ASYNCHRONOUS = ("cuda", "xpu")
+"""The devices whose copies are not waited for. Such copies have corrupted data on MPS."""
 _ZERO = torch.zeros((), device="cpu")
 
 
@@ -54,7 +56,7 @@ class TorchGradients:
         self._sent: list[Any] = [None] * len(self.sizes)
         self._copying: deque[tuple[Any, Collective, int, Any]] = deque()
         self._microbatch: Microbatch | None = None
-        self._hooks: list[Any] = []
+        self._sums: SubtreeSum | None = None
         buffers.begin()
 
     def _read_flags(self) -> list[tuple[bool, int]]:
@@ -69,7 +71,7 @@ class TorchGradients:
     def backward(self, loss: Any, options: dict[str, Any]) -> None:
         """Add the gradient of a scaled loss to the current microbatch's."""
         assert self._microbatch is not None
-        self.check_untouched()
+        self._check_untouched()
         is_last = self._microbatch.calls == self._microbatch.expected_calls
         hooks = []
         for index, parameter in enumerate(self._parameters):
@@ -92,25 +94,21 @@ class TorchGradients:
 
     def _add(self, index: int, grad: Any) -> None:
         assert self._microbatch is not None
+        assert self._sums is not None
         if grad is None:
             return
         if self._kinds[index]:  # as when checkpointed segments share a parameter
             self._microbatch.is_invalid = True
             return
         self._kinds[index] = SPARSE if grad.is_sparse else DENSE
-        self._sums.add(index, grad.detach().to_dense().float().reshape(-1))
+        array = grad.detach().to_dense().float().reshape(-1)
+        weight = self._microbatch.weights[0]
+        if isinstance(weight, torch.Tensor) and not self._microbatch.weight:
+            # The weight is still unread, or zero. The gradient of a mean over nothing may be NaN.
+            array.masked_fill_(weight.to(array.device) == 0, 0)
+        self._sums.add(index, array)
 
-    def accept_zeroing(self) -> None:
-        """Add the total to zero wherever the script has zeroed ``.grad``, as every worker must have."""
-        for index, grad in enumerate(parameter.grad for parameter in self._parameters):
-            is_same = grad is self._earlier[index]
-            if grad is None or (
-                is_same and grad._version != self._versions[index] and not grad.any()
-            ):
-                self._earlier[index] = grad
-                self._versions[index] = None if grad is None else grad._version
-
-    def check_untouched(self) -> None:
+    def _check_untouched(self) -> None:
         """Raise `UserError` if the script has changed a ``.grad`` since the loop began."""
         for parameter, earlier, version in zip(
             self._parameters, self._earlier, self._versions, strict=True
@@ -126,7 +124,7 @@ class TorchGradients:
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
         """Hand on the remaining gradients, and return their kinds and the changes of the buffers."""
-        self.check_untouched()
+        self._check_untouched()
         if (flags := self._read_flags()) != self._flags:
             changed = zip(self._names.values(), flags, self._flags, strict=True)
             raise UserError(
@@ -135,19 +133,30 @@ class TorchGradients:
                 "before or after this loop"
             )
         for index, grad in enumerate(self._fresh):
+            self._fresh[index] = None
             self._add(index, grad)
             if not self._kinds[index]:
                 sums.add(index, None)
         self._fresh = []
         self._send_copied(wait=True)
-        return bytes(self._kinds), self._buffers.take_changes()
+        kinds = bytes(self._kinds) if microbatch.weight else bytes(len(self.sizes))
+        return kinds, self._buffers.take_changes()
+
+    def offload(self, array: Any) -> Callable[[], Any]:
+        """Copy a partial sum to the host, and return a function that brings it back to its device."""
+        non_blocking = array.device.type in _ASYNCHRONOUS  # the stream keeps the copies in order
+        on_host = array.to("cpu", non_blocking=non_blocking)
+        return partial(on_host.to, array.device, non_blocking=non_blocking)
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         """Pass a finished sum to the collective. From a GPU, it first goes to pinned memory."""
-        self._sent[index] = array
+        if array is not None and (self._stays_on_device or array.is_cpu):
+            self._sent[index] = (
+                array  # for `apply`; a GPU needs the memory for further microbatches
+            )
         if array is None or self._stays_on_device:
             collective.send(index, array)
-        elif array.device.type in ("cuda", "xpu"):  # asynchronous copies have corrupted data on MPS
+        elif array.device.type in _ASYNCHRONOUS:
             pinned = torch.empty_like(array, device="cpu", pin_memory=True)
             pinned.copy_(array, non_blocking=True)
             copied = torch.accelerator.current_stream(array.device).record_event()
@@ -168,10 +177,12 @@ class TorchGradients:
         kinds = np.array([np.frombuffer(kinds, np.uint8) for kinds, _ in trees])
         for index in np.flatnonzero(kinds.any(axis=0)).tolist():
             parameter, out = self._parameters[index], self._sent[index]
-            total = torch.as_tensor(arrays[index]) if self.sizes[index] else torch.zeros(0)
+            total = _to_device(
+                arrays[index] if self.sizes[index] else torch.zeros(0), parameter.device
+            )
             # The tensor that was sent is free again. Adding zero turns -0.0 into 0.0, whose sign would
             # otherwise depend on where the zeros of an unused parameter were added.
-            grad = torch.add(_ZERO, total.to(parameter.device), alpha=scale, out=out)
+            grad = torch.add(_ZERO, total, alpha=scale, out=out)
             grad = grad.view(parameter.shape)
             if DENSE not in kinds[:, index]:
                 grad = grad.to(parameter.dtype).to_sparse(1)
@@ -183,4 +194,13 @@ class TorchGradients:
 
     def close(self) -> None:
         """Drop the partial sums."""
-        self._sent, self._microbatch = [], None
+        self._sent, self._fresh, self._earlier = [], [], []
+        self._microbatch = self._sums = None
+
+
+def _to_device(array: Any, device: Any) -> Any:
+    """Return a total on a device. Its transfer overlaps with pinning the next one."""
+    total = torch.from_numpy(array) if isinstance(array, np.ndarray) else array
+    if total.is_cpu and device.type in _ASYNCHRONOUS:
+        return total.pin_memory().to(device, non_blocking=True)
+    return total.to(device)

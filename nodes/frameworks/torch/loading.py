@@ -145,6 +145,7 @@ class _Indices:
 
     Attributes:
         loaded: The parts that have been loaded, each with its microbatch if that is kept.
+        is_repeated: True if a part has been asked for twice.
     """
 
     def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
@@ -154,11 +155,13 @@ class _Indices:
         self.checksum = data.summarize(self.indices, framework).checksum or 0
         self.following: _Indices | None = None
         self.loaded: dict[Part, Any] = {}
+        self.is_repeated = False
         self._framework = framework
 
     def load(self, part: Part) -> Any:
         source = self._source
-        source.keeps |= part in self.loaded
+        self.is_repeated |= part in self.loaded
+        source.keeps |= self.is_repeated
         if (microbatch := self.loaded.get(part)) is None:
             microbatch = source.load((self, part, 1))[0]
         self.loaded[part] = microbatch if source.keeps else None
@@ -173,7 +176,7 @@ class _Sampled(BatchSource):
     """One pass over a ``DataLoader`` with a batch sampler.
 
     Attributes:
-        keeps: True if the script gets copies of the microbatches. That is so once it has asked for one
+        keeps: True if the script gets copies of the microbatches. That is so while it asks for them
             twice, as a GAN does, or if a microbatch may contain the dataset's own objects.
     """
 
@@ -185,7 +188,8 @@ class _Sampled(BatchSource):
         self._depth = loader.num_workers * (loader.prefetch_factor or 0)
         self._prefetcher = _persistent.get(loader)
         self._last: _Indices | None = None
-        self.keeps = not loader.num_workers and loader.collate_fn is not default_collate
+        self._always_keeps = not loader.num_workers and loader.collate_fn is not default_collate
+        self.keeps = self._always_keeps
 
     def state(self) -> Any:
         return super().state(), self._last and self._last.probe(0)
@@ -251,5 +255,6 @@ class _Sampled(BatchSource):
                 ahead.append(newest := batch)
             if not ahead:
                 return
+            self.keeps = self._always_keeps or bool(self._last and self._last.is_repeated)
             self._last = ahead.popleft()
             yield self._last

@@ -5,33 +5,32 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import torch
+import xxhash
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import ROW_SLICES, Description
-from nodes.frameworks.group import Total
-from nodes.frameworks.loop import ModelTensors, Run, check_sizes
+from nodes.frameworks.loop import ROUNDING, Microbatch, ModelTensors, Run, check_sizes
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state import is_generator
-from nodes.frameworks.state.trees import is_user_defined
+from nodes.frameworks.state import encode, is_generator
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
-from nodes.frameworks.torch.losses import analyze, leaves_of, terms_of
+from nodes.frameworks.torch.noise import rounding_of, without_noise
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state import TORCH, attributes_of
 from paramserver.errors import UserError
+from paramserver_kernels.operating_system import apple_chip
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
 WATCHED_STEPS = 16
 """For so many steps, the run checks that the script changes no tensor without the run's knowledge."""
-COUNTING_LOOPS = 8
-"""An integer counts microbatches if it has grown in each of the first so many loops over them."""
+MAX_PROBE_SCALE = 1024.0
+"""The largest loss scale in a probe. A GradScaler starts with one that is meant to overflow."""
 
 
 def prepare(
@@ -82,12 +81,12 @@ class TorchRun(Run):
     def __init__(
         self, objects: Sequence[Any], microbatches: int | None, limit: int | None, row_slices: int
     ) -> None:
-        self._objects, self._hooks = objects, contextlib.ExitStack()
-        self._unknown: dict[
-            int, tuple[Any, Any]
-        ] = {}  # what else gets a gradient, with some values
-        self._helpers: dict[str, Any] = {}  # other objects whose methods a microbatch may call
-        self._growth: dict[str, list[bool]] = {}  # whether each integer has grown in each loop
+        self._objects = objects
+        # The unregistered tensors that get a gradient, each with some of its values.
+        self._unknown: dict[int, tuple[Any, Any]] = {}
+        self._unknown_grads: dict[Any, Any] = {}  # their gradients from before the current probe
+        self._first_node = 0  # autograd's sequence number at the start of that probe
+        self._probed_loop: tuple[int, int] | None = None  # where a probe's backward last succeeded
         self._optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
         self._scalers = [one for one in objects if isinstance(one, torch.amp.GradScaler)]
         self._find_tensors()
@@ -95,9 +94,7 @@ class TorchRun(Run):
             raise UserError("; ".join(problems))
         trainable = [parameter for parameter in self._names if parameter.requires_grad]
         device = next(iter(trainable or self._names)).device
-        for (
-            scaler
-        ) in self._scalers:  # which sets up its state here, also in a worker without a loss
+        for scaler in self._scalers:  # this sets up its state, also in a worker without a loss
             scaler.scale(torch.zeros((), device=device))
         description = Description(
             framework="torch",
@@ -177,8 +174,7 @@ class TorchRun(Run):
             loss: The microbatch's loss, as a scalar tensor.
             weight: The number by which the summed loss was divided to get the mean, such as the number
                 of tokens that are not padding. The step's gradient is the mean of the microbatches'
-                gradients with these weights. By default, the run reads that number from the loss if
-                it can, as for ``cross_entropy``, and otherwise uses the number of examples.
+                gradients with these weights. The default is the number of examples.
             reduction: "mean", or "sum" if the loss is a sum over the examples.
             **options: Arguments of ``torch.Tensor.backward``, such as ``retain_graph``.
 
@@ -188,69 +184,74 @@ class TorchRun(Run):
         microbatch = self._current_microbatch("run.backward()")
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise UserError("run.backward() needs the loss as a tensor with one element")
-        if weight is None and reduction == "mean":
-            weight, microbatch.targets, is_mean, is_mixed = analyze(loss)
-            microbatch.is_known &= is_mean
-            if is_mixed and microbatch.is_strict and microbatch.fraction < 1:
-                raise UserError(
-                    "the loss adds means over different numbers of targets, so it depends on how the "
-                    "batch is split: give each its own loop over the batch, or pass microbatches=N to "
-                    "prepare() to accumulate over N fixed parts"
-                )
-        if not self.step:
-            unknown = (one for one in leaves_of(loss) if one not in self._names)
-            self._unknown |= {id(one): (weakref.ref(one), _sample(one)) for one in unknown}
+        if isinstance(weight, torch.Tensor) and _is_on_accelerator(weight):
+            weight = weight.detach().reshape(()).to(loss.device, torch.float32, copy=True)
+        elif weight is not None:
+            weight = float(weight.detach() if isinstance(weight, torch.Tensor) else weight)
         value = loss.detach().reshape(()).float()
         if scaler := next((one for one in self._scalers if one.is_enabled()), None):
             value = value / scaler._get_scale_async()
         factor = microbatch.record_loss(value, weight, reduction)
-        if factor and not microbatch.is_probe:
+        if not isinstance(factor, torch.Tensor) and not factor:
+            return
+        if microbatch.is_probe:
+            scale = scaler.get_scale() if scaler else 1.0
+            microbatch.loss_scale = min(scale, MAX_PROBE_SCALE)
+            self._probe_backward(
+                microbatch, loss * (factor * microbatch.loss_scale / scale), options
+            )
+        else:
             self._collecting.backward(loss * factor, options)
 
-    def _begin_microbatches(self, step: int) -> None:
-        super()._begin_microbatches(step)
-        self._watched = self._watch()
-        for name, module in self._modules.items() if not self.step else ():
-            if isinstance(module, torch.nn.RNNBase | torch.nn.MultiheadAttention):
-                hook = partial(_refuse_split_sequences, name, self)
-                self._hooks.enter_context(module.register_forward_pre_hook(hook))
+    def _probe_backward(self, probe: Microbatch, loss: Any, options: dict[str, Any]) -> None:
+        """Compute a probe's gradient, and note the unregistered tensors that it reaches."""
+        nodes = _graph_of(loss)
+        for leaf in (getattr(node, "variable", None) for node in nodes):
+            if leaf is not None and leaf not in self._names and leaf not in self._unknown_grads:
+                self._unknown_grads[leaf], leaf.grad = leaf.grad, None
+                if not self.step:
+                    self._unknown[id(leaf)] = weakref.ref(leaf), _sample(leaf)
+        is_shared = any(node._sequence_nr() < self._first_node for node in nodes)
+        if is_shared and self.step:  # it is too late to refuse, and the step needs this graph too
+            options = options | {"retain_graph": True}
+        try:
+            self._collecting.backward(loss, options)
+        except RuntimeError as error:
+            if not is_shared or self._probed_loop != (self.step, self._passes):
+                raise
+            probe.error = str(error).partition(" (")[0].partition("\n")[0]
+        self._probed_loop = self.step, self._passes
 
-    def _end_microbatches(self, size: int, means: Mapping[str, float], total: Total) -> None:
-        self._hooks.close()
-        for name, new in self._watch().items():
-            old = self._watched.get(name, 0 if type(new) is int else new)
-            if type(new) is type(old) is int:
-                (growth := self._growth.setdefault(name, [])).append(new > old)
-                is_changed = growth == [True] * COUNTING_LOOPS
+    @contextlib.contextmanager
+    def _probing(self, probe: Microbatch) -> Iterator[None]:
+        self._first_node = torch.autograd._get_sequence_nr()
+        probe.rounding = max(rounding_of(parameter.dtype) for parameter in self._names)
+        if any(parameter.is_cuda for parameter in self._names):  # where it is cuDNN's default
+            probe.rounding = max(probe.rounding, ROUNDING["tfloat32"])
+        try:
+            if probe.without_noise:
+                with without_noise(self._modules.values(), probe):
+                    yield
             else:
-                is_changed = not torch.equal(new, old)
-            if is_changed:
-                raise UserError(
-                    f"each microbatch changes {name}, but a worker computes any number of them: change "
-                    "it once per step, outside the loop over the batch, training_step and forward"
-                )
-        super()._end_microbatches(size, means, total)
+                yield
+        finally:
+            for tensor, grad in self._unknown_grads.items():
+                tensor.grad = grad
+            self._unknown_grads = {}
 
-    def _watch(self) -> dict[str, Any]:
-        """Return the integers of the script's own modules, and samples of the untrained parameters.
+    def _row_gradients(self, tree: Any) -> Mapping[str, tuple[Any, Any]]:
+        _, rows = tree
+        return dict(rows)
 
-        A momentum encoder is usually updated through ``.data``, which no version counter notices.
-        """
-        if self.step >= WATCHED_STEPS:
-            return {}
-        trained = {p for one in self._optimizers for g in one.param_groups for p in g["params"]}
+    def _attribute_checksums(self) -> dict[str, int]:
+        """Leave out the tensors that may be activations, which a GPU does not repeat exactly."""
         return {
-            name: _sample(one)
-            for one, name in self._names.items()
-            if type(one) is torch.nn.Parameter  # a quantized one is of a subclass
-            and one.dtype in FLOAT_TYPES
-            and not (one.requires_grad and one in trained)
-        } | {
-            f"{name}.{key}": value
-            for name, owner in (self._modules | self._helpers).items()
-            if is_user_defined(type(owner))
-            for key, value in getattr(owner, "__dict__", {}).items()
-            if type(value) is int
+            f"{name}.{key}": xxhash.xxh32_intdigest(encode(value, TORCH))
+            for name, module in self._modules.items()
+            for key, value in attributes_of(module).items()
+            if not (
+                isinstance(value, torch.Tensor) and value.is_floating_point() and not value.is_cpu
+            )
         }
 
     def _gradients(self) -> TorchGradients:
@@ -263,7 +264,7 @@ class TorchRun(Run):
                 or self.step > WATCHED_STEPS
             ):
                 del self._unknown[key]
-            elif not torch.equal(_sample(tensor), values):
+            elif self.step and not torch.equal(_sample(tensor), values):
                 raise UserError(
                     f"the script trains a tensor of shape {list(tensor.shape)} whose gradients the "
                     "run does not add up: pass it or its model to prepare()"
@@ -278,11 +279,6 @@ class TorchRun(Run):
             stays_on_device=self._steps_alone,
         )
         return self._collecting
-
-    def _is_combined(self, value: Any) -> bool:
-        return any(
-            value is one for module in self._modules.values() for one in module.buffers(False)
-        )
 
     def _tensors(self) -> ModelTensors:
         groups = [group for one in self._optimizers for group in one.param_groups]
@@ -365,28 +361,21 @@ def _before_step(optimizer: Any, *_: object) -> None:
 register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
 
 
-def divisor_of(loss: torch.Tensor, examples: int) -> float | None:
-    """Return the number or total weight of the terms of a loss, if its graph shows it to be a mean."""
-    (node, _), *others = terms_of(loss.grad_fn)
-    if not (divisor := analyze(loss)).is_mean:
-        return None
-    if divisor.weight is not None or others:
-        return divisor.weight
-    return float(getattr(node, "_saved_self_sym_numel", examples))
+def _is_on_accelerator(tensor: Any) -> bool:
+    """Return True if reading a tensor would wait for its device."""
+    return not tensor.is_cpu
 
 
-def _refuse_split_sequences(name: str, run: TorchRun, module: Any, inputs: Sequence[Any]) -> None:
-    """Raise `UserError` if the "examples" of a microbatch reach a sequence model as its time steps."""
-    if torch.compiler.is_compiling() or not (microbatch := run._microbatch):
-        return
-    if inputs and isinstance(inputs[0], torch.Tensor) and inputs[0].dim() == 3:
-        steps, examples = inputs[0].shape[:2][:: -1 if module.batch_first else 1]
-        if microbatch.fraction < 1 and steps == microbatch.examples and examples % steps:
-            raise UserError(
-                f"{name} gets {examples} sequences of {steps} steps, so the microbatches have cut the "
-                "sequences: give the run batches with the examples in their first dimension, and "
-                "transpose them in the loop over the batch"
-            )
+def _graph_of(loss: Any) -> list[Any]:
+    """Return the nodes of a loss's autograd graph."""
+    nodes = [torch.autograd.graph.get_gradient_edge(loss).node] if loss.requires_grad else []
+    seen = {None, *nodes}
+    for node in nodes:
+        for source, _ in node.next_functions:
+            if source not in seen:
+                seen.add(source)
+                nodes.append(source)
+    return nodes
 
 
 def _sample(tensor: Any) -> Any:
@@ -395,6 +384,8 @@ def _sample(tensor: Any) -> Any:
 
 def _device_name(device: Any) -> str:
     name = f"{torch.backends.cpu.get_cpu_capability()} CPU, {torch.get_num_threads()} threads"
-    if device.type != "cpu":
+    if chip := apple_chip():  # whose generations round differently, but look alike to PyTorch
+        name = f"{chip} {name if device.type == 'cpu' else 'GPU'}"
+    elif device.type != "cpu":
         name = getattr(getattr(torch, device.type, None), "get_device_name", str)(device)
     return f"PyTorch {torch.__version__} on {name}".replace(" 1 threads", " 1 thread")

@@ -256,7 +256,8 @@ class GradientsWithRows(TorchGradients):
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
         """Return the result of `TorchGradients.stop`, and the microbatch's row gradients."""
-        return super().stop(microbatch, sums), self._tables.stop()
+        dense, rows = super().stop(microbatch, sums), self._tables.stop()
+        return dense, rows if microbatch.weight else {}
 
     def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
         """See `TorchGradients.apply`."""

@@ -28,8 +28,9 @@ _INTERNAL = frozenset(vars(torch.nn.Module()))
 
 @functools.cache
 def _accelerator() -> str | None:
-    device = torch.accelerator.current_accelerator(check_available=True)
-    return None if device is None else device.type
+    if not torch.accelerator.is_available():
+        return None
+    return str(torch.accelerator.current_accelerator().type)
 
 
 def _device(kind: str) -> str:
@@ -241,7 +242,7 @@ def _signature(module: Any) -> str:
     return type(module).__name__ + f" with {count} hooks from the loop" * bool(count)
 
 
-def _attributes(module: Any) -> dict[str, Any]:
+def attributes_of(module: Any) -> dict[str, Any]:
     """Return the plain attributes that a loop may change, such as a dropout rate or a pruning mask."""
     is_own, found = is_user_defined(type(module)), dict[str, Any]()
     for key, value in vars(module).items():
@@ -256,7 +257,7 @@ def _capture_module(module: Any) -> dict[str, Any]:
     buffers = {_plain(name): one for name, one in module.named_buffers()}
     local = {
         "buffers": {name: one for name, one in buffers.items() if name not in state},
-        "attributes": [_attributes(one) for one in module.modules()],
+        "attributes": [attributes_of(one) for one in module.modules()],
         **_gradients({_plain(name): p for name, p in module.named_parameters()}),
     }
     return {**state, LOCAL: local}

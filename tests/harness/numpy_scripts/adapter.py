@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -74,6 +74,9 @@ class NumpyRun(Run):
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         sums.add(0, self._pending)
+
+    def offload(self, array: Any) -> Callable[[], Any]:
+        return lambda: array
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         collective.send(index, array)

@@ -1,0 +1,102 @@
+"""Executes the body of a script's loop over microbatches, either for the step or as a probe.
+
+The body runs whenever the loop's generator yields, so these methods are used with ``yield from``. A
+*probe* is an extra execution for a check. Its gradient, its metrics and its changes to buffers are
+discarded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from bisect import bisect
+from collections.abc import Generator, Sequence
+from itertools import accumulate
+from typing import Any
+
+import xxhash
+
+from nodes.frameworks.data import Part, StepExamples, copy_batch
+from nodes.frameworks.loop.base import RunBase
+from nodes.frameworks.loop.measurements import Measurement, Sketch
+from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
+
+
+class Body:
+    """The body of the script's loop over the examples of one step.
+
+    Attributes:
+        run: The run.
+        sizes: See `Batch.sizes`.
+        load: Returns the collated examples of a `Part`.
+    """
+
+    def __init__(self, run: RunBase, examples: StepExamples) -> None:
+        self.run = run
+        self.sizes: Sequence[int] = getattr(examples, "counts", [examples.count])
+        self.load = examples.load
+
+    def pieces(self) -> list[Part]:
+        """Return all microbatches of the step, as this worker would compute them."""
+        run = self.run
+        spans = run._spans(self.sizes)
+        return [part for span in spans for part in run._pieces(run.step, span, self.sizes)]
+
+    def microbatch(self, part: Part, **fields: Any) -> Microbatch:
+        """Return the record in which the body reports about ``part``."""
+        examples = part.stop - part.start
+        number = min(bisect([*accumulate(self.sizes)], part.start), len(self.sizes) - 1)
+        seed = self.run._seed(part.seed, self.run._passes)
+        return Microbatch(examples, seed, fraction=examples / max(self.sizes[number], 1), **fields)
+
+    def execute(
+        self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients
+    ) -> Generator[Any, None, Any]:
+        """Execute the body once, and return the result of `Gradients.stop`."""
+        run = self.run
+        gradients.start(microbatch, sums)
+        run._microbatch = microbatch
+        try:
+            with (
+                run._script.generators.seeded(microbatch.seed, run._generators),
+                run._probing(microbatch) if microbatch.is_probe else contextlib.nullcontext(),
+            ):
+                yield loaded
+        finally:
+            run._microbatch = None
+        microbatch.read_weights()
+        return gradients.stop(microbatch, sums)
+
+    def measure(
+        self, part: Part, *, without_noise: bool = False, loaded: Any = None
+    ) -> Generator[Any, None, Measurement]:
+        """Execute the body as a probe. Call this before the step's own microbatches.
+
+        Args:
+            part: The examples, and the seed of all random numbers.
+            without_noise: See `Microbatch.without_noise`.
+            loaded: The collated examples, of which the body gets a copy. By default they are loaded.
+        """
+        framework = self.run._script.framework
+        loaded = self.load(part) if loaded is None else copy_batch(loaded, framework)
+        probe = self.microbatch(part, is_probe=True, without_noise=without_noise)
+        sketch = Sketch()
+
+        def add(index: int, array: Any) -> None:
+            if array is not None:
+                sketch.add(index, framework.to_numpy(array))
+
+        with contextlib.closing(self.run._gradients()) as gradients:
+            sums = SubtreeSum(1, len(gradients.sizes), add, gradients.offload)
+            tree = yield from self.execute(loaded, probe, sums, gradients)
+        for name, (ids, rows) in self.run._row_gradients(tree).items():
+            sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
+        return Measurement(
+            loss=float(probe.means) + float(probe.sums) / max(probe.examples, 1),
+            weight=probe.weight or 0.0,
+            sketch=sketch.values / probe.loss_scale,
+            rounding=max(sketch.rounding, probe.rounding),
+            is_sum=probe.is_sum,
+            is_declared=probe.is_declared,
+            has_batch_statistics=probe.has_batch_statistics,
+            error=probe.error,
+        )

@@ -1,0 +1,234 @@
+"""Checks by execution that a loop over microbatches gives the same result for any number of workers.
+
+The *repeat check* computes one microbatch twice. If the results differ, or if state changes meanwhile,
+the step would depend on which worker computes what. For the *split check*, see `split_check`.
+
+Every worker measures, and all adopt the mildest findings: a fault of the script shows in each worker,
+whereas that of one worker must not harm the others. A finding refuses the script in its first step.
+Later it is a warning, because hours of training may be at stake.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Generator, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from nodes.frameworks.loop.body import Body
+from nodes.frameworks.loop.measurements import Measurement, difference, tolerance
+from nodes.frameworks.loop.split_check import FAILED, PASSED, SplitCheck, Verdict
+from nodes.frameworks.state import suspects
+from paramserver.base import pluralize
+from paramserver.errors import UserError
+
+log = logging.getLogger(__name__)
+
+SMALL_MODEL, EARLY_VISITS = 100_000, 16
+"""Up to so many parameters and executions of a loop, a check that is due does not ask the budget."""
+MAX_LOSSES = 4
+"""A loop that a step executes more often than this is taken to repeat its losses."""
+_TIMER = re.compile(r"(\b|_)(timer?|start|end|elapsed|duration|seconds|dt|t\d|tic|toc)(\b|_)")
+"""A variable with such a name is expected to differ between two repeats, so no warning names it."""
+_INSTEAD = (
+    "pass values to run.log() or run.output(), and use batch.metrics or batch.outputs afterward"
+)
+
+
+class _Findings(NamedTuple):
+    """What one worker has found.
+
+    Attributes:
+        problems: The failures of the repeat check, each with its remedy.
+        split: The `Verdict` of the split check, as a plain tuple.
+        accumulators: The unregistered variables that each microbatch changes.
+    """
+
+    problems: list[str]
+    split: tuple[Any, ...]
+    accumulators: list[str]
+
+
+class LoopChecks:
+    """The checks at the start of one loop over a batch.
+
+    Args:
+        body: The loop's body.
+        place: Names the loop.
+        known: What earlier steps have shown about the loop. It is saved, and equal in all workers.
+    """
+
+    def __init__(self, body: Body, place: str, known: dict[str, Any]) -> None:
+        self._body, self._place, self._known = body, place, known
+        self._run, self._script = body.run, body.run._script
+        self._label = f"the check of the loop at {place} in step {body.run.step}"
+
+    def run_if_due(self) -> Iterator[Any]:
+        """Check the loop when it is first executed, and after 1, 2, 4, ... executions if there is time.
+
+        An untrained model can hide a wrong weight, so once is not enough.
+
+        Raises:
+            UserError: A check has failed in the first step. Every worker raises the same error.
+        """
+        run, script = self._run, self._script
+        if script.is_local and script.settings is None and not self._is_split():
+            return  # and no worker can join
+        visits = self._count_visit()
+        # DiLoCo's workers must not wait for each other within a round.
+        if visits.bit_count() > 1 or (visits and run._takes_local_steps):
+            return
+        is_cheap = run._description.parameters <= SMALL_MODEL and visits <= EARLY_VISITS
+        is_optional = visits > 0 and not is_cheap
+        if is_optional:
+            has_time = script.budget.allows("loops", run._check_seconds)
+            if not all(script.exchange(self._label, has_time).values()):
+                return
+        started = time.monotonic()
+        own = yield from self._measure(is_first=not visits)
+        run._check_seconds = time.monotonic() - started
+        if is_optional:
+            script.budget.spend("loops", run._check_seconds)
+        workers = [_Findings(*one) for one in script.exchange(self._label, tuple(own)).values()]
+        self._conclude(min(workers, key=lambda one: (len(one.problems), one.split[0])))
+
+    def _count_visit(self) -> int:
+        """Return how often the loop has been executed before.
+
+        A helper function may run one loop for each of a step's losses, so they are counted apart.
+        """
+        counts: list[int] = self._known["visits"]
+        index = min(self._run._passes, MAX_LOSSES - 1)
+        counts += [0] * (index + 1 - len(counts))
+        counts[index] += 1
+        return counts[index] - 1
+
+    def _is_split(self) -> bool:
+        return len(self._body.pieces()) > len(self._body.sizes)
+
+    def _needs_split_check(self) -> bool:
+        run = self._run
+        if "split" in self._known["warned"]:
+            return False
+        return self._is_split() or not (run._has_fixed_microbatches or run._keeps_batches_whole)
+
+    def _measure(self, *, is_first: bool) -> Generator[Any, None, _Findings]:
+        run, body = self._run, self._body
+        split = SplitCheck(body) if self._needs_split_check() else None
+        if split and split.load_failure:
+            return _Findings([], tuple(split.load_failure), [])
+        pieces, seed = body.pieces(), run._seed("repeat", run.step, run._passes)
+        constants = self._constants()
+        # This probe fills the script's caches. It also gives the two repeats different predecessors.
+        yield from body.measure(pieces[-1]._replace(seed=seed + 1))
+        part = pieces[0]._replace(seed=seed)
+        loaded = body.load(part)
+        repeats, attributes, variables = [], [], []
+        for _ in range(2):
+            repeats.append((yield from body.measure(part, loaded=loaded)))
+            attributes.append(self._script.state.variable_checksums() | run._attribute_checksums())
+            variables.append(suspects.fingerprints(self._script.state) if is_first else {})
+        changed = _changed(constants, self._constants()) + _changed(*attributes)
+        first, second = repeats
+        verdict = Verdict()
+        if split and not second.error and not self._is_trusted(first):
+            verdict = yield from split.measure(difference(first, second), is_first=is_first)
+            first = first._replace(rounding=max(first.rounding, split.rounding))
+        accumulators = [name for name in suspects.differing(*variables) if not _TIMER.search(name)]
+        return _Findings([*self._problems(first, second, changed)], tuple(verdict), accumulators)
+
+    def _constants(self) -> dict[str, int | None]:
+        """Return the hashes of what no microbatch may change.
+
+        An attribute is not among them, since ``self.loss = ...`` may be as harmless as a local
+        variable. It counts only if a repeat changes it again.
+        """
+        state = self._script.state
+        variables = state.variable_checksums().items()
+        return {k: v for k, v in variables if k.startswith("run.state.")} | state.checksums()
+
+    def _is_trusted(self, measurement: Measurement) -> bool:
+        """Return True if the script itself has said both how to split a batch and how to add it up."""
+        run = self._run
+        is_adapter = run._falls_back_to_whole_batches
+        return run._has_fixed_microbatches and measurement.is_declared and not is_adapter
+
+    def _problems(
+        self, first: Measurement, second: Measurement, changed: list[str]
+    ) -> Iterator[str]:
+        if second.error:
+            yield (
+                f"a worker's second backward pass in a step fails ({second.error}): compute all that "
+                "needs a gradient inside the loop, or pass retain_graph=True"
+            )
+        elif (found := difference(first, second)) > tolerance(first, second):
+            yield (
+                f"the same microbatch gives a result that differs by {found:.1%} when it is repeated: "
+                f"{self._run._repeat_remedy}"
+            )
+        if changed:
+            yield (
+                f"each microbatch changes {suspects.listing([*dict.fromkeys(changed)])}, but a worker "
+                "computes any number of them: change state once per step, outside the loop over the "
+                "batch, training_step and forward"
+            )
+
+    def _conclude(self, findings: _Findings) -> None:
+        """Refuse the script, or else fix the split and warn, with all findings in one message."""
+        run, verdict = self._run, Verdict(*findings.split)
+        messages = {"repeat": ". Also, ".join(findings.problems)} if findings.problems else {}
+        can_go_on = run._has_fixed_microbatches or run._falls_back_to_whole_batches
+        is_fatal = bool(findings.problems) or (verdict.outcome == FAILED and not can_go_on)
+        refuses = is_fatal and not run.step
+        if verdict.outcome == FAILED:
+            consequence = "" if refuses else self._fix_split(has_failed=True)
+            remedy = "; otherwise ".join(filter(None, [verdict.remedy, run._split_remedy]))
+            messages["split"] = (
+                f"the loss depends on how the batch is split ({verdict.finding}){consequence}: {remedy}"
+            )
+        elif verdict.outcome != PASSED and not (refuses or run._has_fixed_microbatches):
+            messages["split"] = (
+                f"the run cannot tell whether the loss depends on how the batch is split "
+                f"({verdict.finding}){self._fix_split(has_failed=False)}: to use up to N workers, "
+                "pass microbatches=N"
+            )
+        if findings.accumulators:
+            messages["accumulators"] = (
+                f"each microbatch changes {suspects.listing(findings.accumulators)}, which will have "
+                f"only one worker's microbatches, and those of the checks: {_INSTEAD}"
+            )
+        if refuses:
+            raise UserError(f"in the loop at {self._place}, {'. Also, '.join(messages.values())}")
+        self.warn_once(messages)
+
+    def _fix_split(self, *, has_failed: bool) -> str:
+        """Keep the result from following the number of workers, and return a clause that says how."""
+        run = self._run
+        # When a later check happens depends on the clock, which must not affect fixed microbatches.
+        may_change = not (run._has_fixed_microbatches and run.step)
+        if has_failed and run._falls_back_to_whole_batches and may_change:
+            run._phase["whole_batches"] = True
+            return ", so each batch stays whole, and only accumulated batches keep several workers busy"
+        if run._has_fixed_microbatches:
+            return ", so the result is that of gradient accumulation, not that of whole batches"
+        group = self._script.group
+        count = (
+            max(len(group.merged), group.initial_microbatches)
+            if group.merged
+            else group.microbatches
+        )
+        count = run._phase.setdefault("microbatches", count)
+        return f", so each step keeps {pluralize(count, 'microbatch', 'microbatches')} from now on"
+
+    def warn_once(self, messages: Mapping[str, str]) -> None:
+        """Log one warning with the ``messages`` whose keys this loop has not had yet."""
+        if new := [key for key in messages if key not in self._known["warned"]]:
+            self._known["warned"] += new
+            log.warning(
+                f"in the loop at {self._place}, {'. Also, '.join(messages[k] for k in new)}"
+            )
+
+
+def _changed(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
+    return [name for name in {**before, **after} if before.get(name) != after.get(name)]

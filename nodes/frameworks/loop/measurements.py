@@ -1,0 +1,147 @@
+"""Summarizes a microbatch's loss and gradient in a few kilobytes, and compares such summaries.
+
+The gradient becomes a count sketch (Charikar et al. 2002): each element is added to one of a few
+buckets, with a random sign. A sketch is linear, so the sketches of two halves add up as their gradients
+do, and it keeps distances to within several percent. It is computed on the host, one array at a time,
+so it is the same for all devices, and takes none of their memory.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.base import Floats
+
+BUCKETS = 509
+"""The length of a sketch. It is prime, so that the columns of a matrix spread over all buckets."""
+ROUNDING = {"float32": 2e-3, "tfloat32": 0.02, "float16": 0.02, "bfloat16": 0.05}
+"""The relative difference between two gradients that computing in each type can explain.
+
+These are far above the types' precision, because an error in the last bit can switch a ReLU.
+"""
+NOISE_FACTOR = 4.0
+"""A difference counts only if it is this many times that between two repeats."""
+MIN_NORM = 1e-3
+"""Differences are relative to at least this norm. A gradient near zero consists of rounding errors."""
+SAMPLES, MIN_DISTINCT = 256, 8
+"""So many elements of an array tell its precision, if enough of them are distinct."""
+
+
+class Measurement(NamedTuple):
+    """The result of executing a loop's body once. As a plain tuple, it can be passed to ``encode``.
+
+    Attributes:
+        loss: The loss. A sum is divided by the number of examples, and so is its gradient.
+        weight: The weight of the loss, or 0 if the body had none.
+        sketch: The sketch of the gradient, float64 [BUCKETS].
+        rounding: The entry in `ROUNDING` of the coarsest type that the body is known to use.
+        is_sum: True if the loss was declared to be a sum.
+        is_declared: True if it came with a weight, or is such a sum.
+        has_batch_statistics: True if they were in use, although the body ran without noise.
+        error: Why the backward pass has failed, or "".
+    """
+
+    loss: float
+    weight: float
+    sketch: npt.NDArray[np.float64]
+    rounding: float = ROUNDING["float32"]
+    is_sum: bool = False
+    is_declared: bool = False
+    has_batch_statistics: bool = False
+    error: str = ""
+
+    @property
+    def norm(self) -> float:
+        """About the norm of the gradient."""
+        return math.hypot(*self.sketch)
+
+    @property
+    def is_finite(self) -> bool:
+        """False if the loss or the gradient has NaN or infinity."""
+        return math.isfinite(self.loss) and math.isfinite(self.norm)
+
+
+class Sketch:
+    """Builds the sketch of a gradient.
+
+    Attributes:
+        values: The sketch so far, float64 [BUCKETS].
+        rounding: The entry in `ROUNDING` of the coarsest type from which an array was widened.
+    """
+
+    def __init__(self) -> None:
+        self.values = np.zeros(BUCKETS)
+        self.rounding = ROUNDING["float32"]
+
+    def add(self, index: int, array: Floats) -> None:
+        """Add the gradient's array ``index``, float32 [size]."""
+        rows, rest = divmod(array.size, BUCKETS)
+        signs = _signs(index, BUCKETS + rows)
+        with np.errstate(all="ignore"):
+            sums = np.einsum("r,rb->b", signs[BUCKETS:], array[rest:].reshape(rows, BUCKETS))
+            sums[:rest] += array[:rest]
+            self.values += np.roll(sums * signs[:BUCKETS], 97 * index)  # which spreads small arrays
+        self.rounding = max(self.rounding, ROUNDING[_original_type(array)])
+
+    def add_rows(self, seed: int, ids: npt.NDArray[Any], rows: Floats) -> None:
+        """Add the gradient of the sparse table that ``seed`` stands for: ids [n], and rows [n, dim]."""
+        columns = np.random.PCG64(seed).random_raw(rows.shape[1]) | np.uint64(1)
+        hashes = (ids.astype(np.uint64).reshape(-1, 1) + np.uint64(1)) * columns
+        buckets = (hashes >> np.uint64(32)).astype(np.int64) % BUCKETS
+        signed = np.where(hashes >> np.uint64(63), rows, -rows)
+        with np.errstate(all="ignore"):
+            self.values += np.bincount(buckets.ravel(), signed.ravel(), BUCKETS)
+
+
+def _signs(seed: int, count: int) -> Floats:
+    bits = np.random.PCG64(seed).random_raw(count) % 2
+    return np.where(bits, np.float32(1), np.float32(-1))
+
+
+def _original_type(array: Floats) -> str:
+    """Return the type in which a gradient was computed. Widening leaves the last bits zero."""
+    sample = np.unique(array[:: array.size // SAMPLES | 1])
+    if sample.size >= MIN_DISTINCT:
+        for name, missing_bits in (("bfloat16", 16), ("float16", 13)):
+            if not (sample.view(np.uint32) % (1 << missing_bits)).any():
+                return name
+    return "float32"
+
+
+def combine(parts: Sequence[Measurement], whole: Measurement) -> Measurement:
+    """Return what a step would make of ``parts``, which have the examples of ``whole``."""
+    total = (whole.weight if whole.is_sum else sum(part.weight for part in parts)) or 1.0
+    loss = sum(part.weight * part.loss for part in parts) / total
+    with np.errstate(all="ignore"):
+        sketch = np.sum([part.weight * part.sketch for part in parts], axis=0) / total
+    return whole._replace(loss=loss, sketch=sketch)
+
+
+def gradient_difference(first: Measurement, second: Measurement, norm: float = 0.0) -> float:
+    """Return the distance of two gradients, relative to the largest of their norms and ``norm``.
+
+    It is infinite if only one measurement is finite, and 0 if neither is.
+    """
+    if not (first.is_finite and second.is_finite):
+        return math.inf if first.is_finite or second.is_finite else 0.0
+    return math.dist(first.sketch, second.sketch) / max(first.norm, second.norm, norm, MIN_NORM)
+
+
+def difference(first: Measurement, second: Measurement) -> float:
+    """Return the largest relative difference between two gradients, their losses and their weights."""
+    found = gradient_difference(first, second)
+    if first.is_finite and second.is_finite:
+        for one, other in ((first.loss, second.loss), (first.weight, second.weight)):
+            # The terms of a loss may cancel, so a small loss is compared absolutely.
+            found = max(found, abs(one - other) / max(abs(one), abs(other), 1.0))
+    return found
+
+
+def tolerance(*measurements: Measurement, noise: float = 0.0) -> float:
+    """Return the difference that rounding explains. ``noise`` is the difference between two repeats."""
+    return max(NOISE_FACTOR * noise, *(one.rounding for one in measurements))

@@ -1,0 +1,204 @@
+"""Measures whether a step's gradient depends on how its batch is split into microbatches.
+
+The gradient of some examples is compared with that of their two halves, weighted as the script has
+declared. Random numbers and batch statistics would differ between the two, so the body runs without
+noise. If the gradients differ, further probes tell whether some remaining noise explains that.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from nodes.frameworks.data import Part, children, split_batch, summarize
+from nodes.frameworks.loop.body import Body
+from nodes.frameworks.loop.measurements import Measurement, combine, gradient_difference, tolerance
+from paramserver.errors import UserError
+
+log = logging.getLogger(__name__)
+
+PASSED, INCONCLUSIVE, FAILED = range(3)
+"""The outcomes of a check, from the mildest."""
+MAX_EXAMPLES = 32
+"""The most examples that are compared. A wrong weight shows best in a few."""
+MARGIN = 3.0
+"""A difference fails the check if it is this many times the tolerance. Below, it is inconclusive."""
+OTHER_SEEDS = 3
+"""The number of further seeds with which the check looks for noise."""
+SUM_TOLERANCE = 0.1
+"""A loss counts as a sum if it is within this fraction of the sum of its halves' losses."""
+
+
+class Verdict(NamedTuple):
+    """The outcome of the check, what was measured, and a remedy that suits this measurement."""
+
+    outcome: int = PASSED
+    finding: str = ""
+    remedy: str = ""
+
+
+class SplitCheck:
+    """One split check in one worker. Creating it chooses and loads the examples.
+
+    Attributes:
+        load_failure: The verdict if the batch cannot be split at all, or else None.
+        rounding: After `measure`, the largest `Measurement.rounding` that it has seen.
+    """
+
+    def __init__(self, body: Body) -> None:
+        self._body, self._run = body, body.run
+        self._parts = self._choose_parts()
+        self.load_failure: Verdict | None = None
+        self.rounding = 0.0
+        try:
+            self._loaded = [body.load(part) for part in self._parts]
+        except UserError as error:
+            self.load_failure = Verdict(FAILED, str(error))
+
+    def _choose_parts(self) -> list[Part]:
+        """Return some examples and their two halves, or nothing if a microbatch is too small for that.
+
+        The halves meet where the batch is really cut, since sorted data differs most there.
+        """
+        run, count = self._run, self._body.sizes[0]
+        pieces = [part for part in self._body.pieces() if part.stop <= count]
+        size = max(part.stop - part.start for part in pieces)
+        least = 2 * run._min_examples
+        if run._falls_back_to_whole_batches:  # so a whole batch must fit in memory
+            size = min(max(size, least), count, run._max_examples or count)
+        if not run._has_fixed_microbatches:  # on whose size the script may rely
+            size = min(size, MAX_EXAMPLES)
+        if size < least:
+            return []
+        left = max(size // 4 * 2, 1)  # mixup, for one, needs an even number
+        cut = pieces[len(pieces) // 2].start or count // 2
+        start = min(max(cut - left, 0), count - size)
+        seed = run._seed("split", run.step, run._passes)
+        return [
+            Part(start, start + size, seed),
+            Part(start, start + left, seed),
+            Part(start + left, start + size, seed),
+        ]
+
+    def measure(self, noise: float, *, is_first: bool) -> Generator[Any, None, Verdict]:
+        """Execute the probes, and return the verdict.
+
+        Args:
+            noise: The difference between two repeats of a microbatch.
+            is_first: True in a loop's first check. Later, what cannot be measured changes nothing.
+        """
+        if not self._parts:
+            if is_first and self._body.pieces()[0].stop < self._body.sizes[0]:
+                return Verdict(INCONCLUSIVE, "a microbatch has too few examples to be halved")
+            return Verdict()
+        whole, *halves = yield from self._probe_all()
+        if not whole.is_finite:
+            outcome = INCONCLUSIVE if is_first else PASSED
+            return Verdict(outcome, "the gradient of the examples that it has tried is not finite")
+        self.rounding = tolerance(whole, *halves)
+        allowed = tolerance(whole, *halves, noise=noise)
+        excuse = ""
+        if _error(whole, halves) > allowed and self._is_data_random():
+            if (cut := self._cut_whole()) is None:
+                excuse = "random numbers in the dataset"
+            else:
+                self._loaded[1:] = cut
+                whole, *halves = yield from self._probe_all()
+        if (error := _error(whole, halves)) <= allowed:
+            return Verdict()
+        return (yield from self._judge(whole, halves, error, allowed, excuse))
+
+    def _judge(
+        self,
+        whole: Measurement,
+        halves: Sequence[Measurement],
+        error: float,
+        allowed: float,
+        excuse: str,
+    ) -> Generator[Any, None, Verdict]:
+        """Return the verdict on a difference. ``excuse`` is a harmless cause, if one is known."""
+        part = self._parts[0]
+        examples = f"{part.stop - part.start} examples"
+        if math.isinf(error):
+            finding = f"the gradient and the loss of {examples} are finite, but not those of a half"
+            is_overflow = all(math.isfinite(half.loss) for half in halves)
+            return Verdict(INCONCLUSIVE if is_overflow else FAILED, finding)
+        finding = f"the gradient of {examples} differs by {error:.1%} from that of their two halves"
+        others = []
+        for seed in range(OTHER_SEEDS):
+            other = yield from self._probe(part._replace(seed=seed), self._loaded[0])
+            others.append(other)
+        if not whole.is_declared and all(_is_sum(one, halves) for one in [whole, *others]):
+            return Verdict(FAILED, finding, 'it seems to be a sum, so pass reduction="sum" with it')
+        if any(gradient_difference(whole, other) > allowed / MARGIN for other in others):
+            excuse = "random numbers"
+        elif whole.has_batch_statistics:
+            excuse = "batch statistics"
+        elif error <= MARGIN * allowed:
+            excuse = "rounding"
+        if excuse:
+            return Verdict(INCONCLUSIVE, f"{finding}, which {excuse} may explain")
+        return Verdict(FAILED, finding)
+
+    def _probe_all(self) -> Generator[Any, None, list[Measurement]]:
+        found = []
+        for part, loaded in zip(self._parts, self._loaded, strict=True):
+            found.append((yield from self._probe(part, loaded)))
+        return found
+
+    def _probe(self, part: Part, loaded: Any) -> Generator[Any, None, Measurement]:
+        try:
+            return (yield from self._body.measure(part, without_noise=True, loaded=loaded))
+        except GeneratorExit:  # a generator does not learn which exception the body has raised
+            log.warning(
+                f"the script has left its loop while the run checked the loss on "
+                f"{part.stop - part.start} examples with constant random numbers; if it cannot compute "
+                "that, pass microbatches=1, or microbatches=N and weight= with the loss"
+            )
+            raise
+
+    def _is_data_random(self) -> bool:
+        """Return True if the examples depend on the seed under which they are loaded."""
+        framework, part = self._run._script.framework, self._parts[0]
+        expected = summarize(self._loaded[0], framework)
+        # A few examples may get the same augmentation twice by chance.
+        seeds = range(max(OTHER_SEEDS, MAX_EXAMPLES // (part.stop - part.start)))
+        loads = (self._body.load(part._replace(seed=seed)) for seed in seeds)
+        return any(summarize(loaded, framework) != expected for loaded in loads)
+
+    def _cut_whole(self) -> list[Any] | None:
+        """Return the halves as rows of the collated whole, or None if the body might reject those."""
+        whole, *halves = self._parts
+        rows = split_batch(self._loaded[0], self._run._script.framework)
+        if rows.count != whole.stop - whole.start:
+            return None
+        try:
+            cut = [rows.load(Part(h.start - whole.start, h.stop - whole.start, 0)) for h in halves]
+        except UserError:
+            return None
+        found, usual = list(_shapes(cut)), list(_shapes(self._loaded[1:]))
+        # More padding than usual is harmless, unless a vector of lengths would contradict it.
+        has_same_rows = [shape[:1] for shape in found] == [shape[:1] for shape in usual]
+        is_only_padded = has_same_rows and all(len(shape) > 1 for shape in found)
+        return cut if found == usual or is_only_padded else None
+
+
+def _error(whole: Measurement, halves: Sequence[Measurement]) -> float:
+    """Return the relative difference. Halves that cancel still have their own rounding errors."""
+    return gradient_difference(whole, combine(halves, whole), min(half.norm for half in halves))
+
+
+def _is_sum(whole: Measurement, halves: Sequence[Measurement]) -> bool:
+    losses = [half.loss for half in halves]
+    return abs(whole.loss - sum(losses)) < SUM_TOLERANCE * abs(whole.loss) < min(map(abs, losses))
+
+
+def _shapes(value: Any) -> Iterator[tuple[int, ...]]:
+    """Yield the shape of each array in a batch, and an empty shape for each other value."""
+    if (entries := children(value)) is None:
+        yield tuple(getattr(value, "shape", ()))
+    else:
+        for entry in entries.values():
+            yield from _shapes(entry)

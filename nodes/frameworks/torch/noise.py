@@ -1,0 +1,114 @@
+"""Makes an example's result independent of its place in a batch, for the probes of a check.
+
+Evaluation mode would not do: it leaves a VAE's noise, and many models return other outputs in it. So
+the model stays as it is, and PyTorch's random operators return constants. That happens below autograd,
+where it also covers fused layers, TorchScript, and the recomputation of checkpointed segments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from nodes.frameworks.loop import ROUNDING, Microbatch
+
+UNIFORM, NORMAL = 0.55, 0.5
+"""What replaces uniform and normal noise. Zero would hide the terms that the noise multiplies."""
+MAX_CONSTANT_DRAWS = 10_000
+"""After so many draws, the numbers are random again, so that a script's rejection sampling ends."""
+
+
+@contextlib.contextmanager
+def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
+    """Remove the noise from a block, and note in ``probe`` what else can explain a difference."""
+    modes: list[bool] = []
+
+    def use_running_statistics(module: Any, *_: object) -> None:
+        modes.append(module.training)
+        module.training = False
+
+    def restore_mode(module: Any, *_: object) -> None:
+        module.training = modes.pop()
+
+    with contextlib.ExitStack() as stack:
+        for module in modules:  # these are hooks, because the block may call model.train()
+            if isinstance(module, torch.nn.modules.batchnorm._BatchNorm):
+                stack.enter_context(module.register_forward_pre_hook(use_running_statistics))
+                stack.enter_context(module.register_forward_hook(restore_mode, always_call=True))
+        # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
+        stack.enter_context(torch.compiler.set_stance("force_eager"))
+        stack.enter_context(_ConstantNoise(probe))
+        yield
+
+
+class _ConstantNoise(TorchDispatchMode):  # type: ignore[misc]
+    """Sees every operator. One that it does not know, such as a permutation, stays random."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, probe: Microbatch) -> None:
+        super().__init__()
+        self._probe, self._draws = probe, 0
+
+    def __torch_dispatch__(
+        self, operator: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if getattr(operator, "namespace", None) != "aten":
+            return operator(*args, **kwargs)
+        name = operator.overloadpacket.__name__
+        names = [argument.name for argument in operator._schema.arguments]
+        given = dict(zip(names, args, strict=False)) | kwargs
+        for rate in given.keys() & {"dropout", "dropout_p"}:  # of fused attention and RNNs
+            given[rate] = 0.0
+        result = operator(
+            *(given[key] for key in names[: len(args)]), **{k: given[k] for k in kwargs}
+        )
+        if torch.Tag.nondeterministic_seeded in operator.tags and self._draws < MAX_CONSTANT_DRAWS:
+            self._draws += 1
+            _make_constant(name, given, result)
+        probe = self._probe
+        # Instance normalization is implemented as batch normalization of a single row.
+        if "batch_norm" in name and given.get("training") and len(args[0]) > 1:
+            probe.has_batch_statistics = True
+        if isinstance(result, torch.Tensor):
+            probe.rounding = max(probe.rounding, rounding_of(result.dtype))
+        return result
+
+
+def rounding_of(dtype: Any) -> float:
+    """Return a type's entry in `ROUNDING`, or 0 if it has none."""
+    return ROUNDING.get(str(dtype).removeprefix("torch."), 0.0)
+
+
+def _make_constant(name: str, given: dict[str, Any], result: Any) -> None:
+    """Overwrite the result of a random operator, whose arguments are ``given`` by name."""
+    value: Any
+    match name.removesuffix("_").removesuffix("_like"):
+        case "rand" | "uniform":
+            value = (1 - UNIFORM) * given.get("from", 0.0) + UNIFORM * given.get("to", 1.0)
+        case "randn" | "normal":
+            value = given.get("mean", 0.0) + NORMAL * given.get("std", 1.0)
+        case "randint":
+            value = (given.get("low", 0) + given["high"]) // 2
+        case "exponential":
+            value = 1 / given.get("lambd", 1.0)
+        case "bernoulli":  # so dropout keeps every unit
+            value = given.get("p", given["self"] if name == "bernoulli" else 0.5) > 0
+        case "multinomial":
+            count = 1 if given.get("replacement") else given["num_samples"]
+            value = given["self"].topk(count).indices
+        case "native_dropout" if given["train"] is not False and given["p"] < 1:
+            result, mask = result
+            mask.fill_(True)
+            value = given["input"] / (1 - given["p"])
+        case _:
+            return
+    if isinstance(value, torch.Tensor):
+        result.copy_(value)
+    else:
+        result.fill_(value)
