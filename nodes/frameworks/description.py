@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from typing import Annotated
 
 from pydantic import Field
@@ -23,7 +24,62 @@ ADD_PREPARE = (
 )
 """The advice for a script that never joins its run."""
 
-Name = Annotated[str, Field(max_length=500)]
+MAX_NAME_CHARS = 500
+MAX_MODULES = 5000
+MAX_NAMED_FILES = 5
+"""The most differing files that one message names."""
+
+Name = Annotated[str, Field(max_length=MAX_NAME_CHARS)]
+
+
+class Digest(FrozenModel):
+    """The ``hash`` of a file or an argument, and the ``label`` by which a message names it."""
+
+    label: Name
+    hash: Name
+
+
+class Identity(FrozenModel):
+    """What a worker executes. Nothing in it depends on where the machine keeps the files.
+
+    Attributes:
+        modules: The script and the user's modules that it has imported, by module name.
+        arguments: The script's arguments.
+        versions: The version of each framework that it has imported.
+    """
+
+    modules: dict[Name, Digest] = Field(default_factory=dict, max_length=MAX_MODULES)
+    arguments: list[Digest] = Field(default_factory=list)
+    versions: dict[Name, Name] = Field(default_factory=dict)
+
+    def differences(self, expected: Identity) -> list[str]:
+        """Describe how the code and the arguments differ from the run's, each with its remedy.
+
+        A module that only one side has imported does not count, because imports may be conditional.
+        """
+        findings = []
+        files = [
+            module.label
+            for name, module in self.modules.items()
+            if name in expected.modules and module.hash != expected.modules[name].hash
+        ]
+        if files:
+            more = " and more" if len(files) > MAX_NAMED_FILES else ""
+            findings.append(
+                f"the run has started with another version of {', '.join(files[:MAX_NAMED_FILES])}"
+                f"{more} (give this machine that version or undo the edit; to train with new code, "
+                "stop the run and resume it)"
+            )
+        for number, (own, other) in enumerate(zip_longest(self.arguments, expected.arguments), 1):
+            if own != other:
+                label = (own or other).label
+                argument = f"argument {number} ({label})" if label else f"argument {number}"
+                findings.append(
+                    f"{argument} {'differs' if own else 'is missing'} (pass the run's arguments, and "
+                    "use environment variables for the settings of one machine)"
+                )
+                break
+        return findings
 
 
 class Description(FrozenModel):
@@ -39,6 +95,7 @@ class Description(FrozenModel):
             microbatches, as with batch normalization.
         rows: The sparse tables by name. `sparse_tables` adds their seeds.
         row_slices: The number of slices into which the sparse tables are split.
+        identity: The worker's code and arguments. The worker's group adds it.
     """
 
     framework: Name
@@ -51,6 +108,7 @@ class Description(FrozenModel):
         default_factory=dict, max_length=MAX_SPARSE_TABLES
     )
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = ROW_SLICES
+    identity: Identity = Identity()
 
     def sparse_tables(self, seed: int) -> dict[str, RowsSpec]:
         """Return the specifications of the sparse tables, each with a seed of its own.

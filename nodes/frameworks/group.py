@@ -36,7 +36,7 @@ class Collective(Protocol):
         done, this method waits for the others, and returns further parts if a worker fails meanwhile.
 
         Raises:
-            UserError: The main worker has begun a different collective.
+            UserError: The oldest worker has begun a different collective.
         """
 
     def send(self, index: int, array: Floats | None) -> None:
@@ -96,8 +96,15 @@ class Group(Protocol):
     def share(self, parts: int) -> Sequence[int]:
         """Return the parts that this worker would compute in a collective, for prefetching."""
 
+    def claim_main(self) -> bool:
+        """Return, before `join`, whether this worker is to run the main worker's set-up.
+
+        The result is False only once the worker that runs it has called `join`. If the script acts on
+        the result, call `require_main_setup`. After `join`, `is_main` decides.
+        """
+
     def join(self, description: Description) -> Path | None:
-        """Join the other workers. Call this once, before any other method.
+        """Join the other workers. Call this once, before all but the two methods for the set-up.
 
         Returns:
             A file that a `SaveState` has written at a boundary, or None to start at the script's top.
@@ -185,6 +192,10 @@ class LocalGroup:
     ) -> Collective:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)
+
+    def claim_main(self) -> bool:
+        """Return `is_main`."""
+        return self.is_main
 
     def roll_back(self, reason: str) -> NoReturn:
         """Raise `TryAgain`, because there is no checkpoint to return to."""

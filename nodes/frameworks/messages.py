@@ -11,7 +11,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from paramserver.rpc import Count, RequestMessage, message
-from paramserver.scheduler.messages import Outcome
+from paramserver.scheduler.messages import Outcome, Rejection
 
 MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16
@@ -92,10 +92,12 @@ class ScriptDirective:
     Attributes:
         accepted: True once the driver has accepted the worker's description.
         end: If set, the worker must exit in this way.
+        grants_main: The answer to `ReportScript.claims_main`, or None if the worker must ask again.
     """
 
     accepted: bool = False
     end: ScriptEnd | None = None
+    grants_main: bool | None = None
 
 
 @message(244)
@@ -115,6 +117,9 @@ class ReportScript(RequestMessage[ScriptDirective]):
         status: The incomplete last lines, such as progress bars.
         end: How the script has ended, if it has.
         last: True if the worker is about to exit.
+        speaks: True if the user is to see its output: it is the main worker, or there is none.
+        rejection: If ``end`` may be due to joining a run in progress, what becomes of the worker.
+        claims_main: True if its script asks, before it joins, whether it will be the main worker.
     """
 
     run: Name
@@ -126,6 +131,9 @@ class ReportScript(RequestMessage[ScriptDirective]):
     status: Text = ""
     end: ScriptEnd | None = None
     last: bool = False
+    speaks: bool = False
+    rejection: Rejection | None = None
+    claims_main: bool = False
 
 
 @message(251)

@@ -291,12 +291,33 @@ class TimeBreakdown(NamedTuple):
         )
 
 
+Place = Literal["prepare", "epoch_start", "step", "loop_end"]
+"""Where a script's boundary is: at its first ``prepare``, before an epoch's opening code, between two
+steps, or at the end of a loop over steps.
+"""
+
+
 class ReplicaPlan(NamedTuple):
-    """The workers of a script, the main worker first, and the microbatches that each gets per step."""
+    """The workers of a script, and their roles.
+
+    Attributes:
+        generation: The plan's number within the attempt, from 1.
+        members: The workers, the oldest first. The first is never a newcomer.
+        shares: The microbatches that each member gets per step.
+        main: The main worker, or None while that role is vacant.
+        source: The member that saves the state and reports the progress. It is the main worker if that
+            is confirmed, and otherwise the oldest member.
+        holds: The places at which the members must wait for a plan that lets them go on.
+        restarting: The member that must start its script again, in order to become the main worker.
+    """
 
     generation: Increment
     members: list[PeerId]
     shares: list[Increment]
+    main: PeerId | None = None
+    source: PeerId | None = None
+    holds: list[Place] = []  # noqa: RUF012
+    restarting: PeerId | None = None
 
     @property
     def microbatches(self) -> int:
@@ -309,18 +330,18 @@ MAX_RECORDS = 512
 Metric = Annotated[float, Field(ge=-1e200, le=1e200)]
 Activity = Literal["script", "computing", "waiting", "ending"]
 """What a script is doing: its own code, a microbatch, or waiting in a collective or at its end."""
-Place = Literal["prepare", "epoch_start", "step", "loop_end"]
-"""Where a script's boundary is: at its first ``prepare``, before an epoch's opening code, between two
-steps, or after the last step of a loop.
+Rejection = Literal["deferred", "turned_away"]
+"""What becomes of a worker that is not admitted: it tries again at an epoch's start, or it exits."""
+Outcome = Literal["done", "stopped", "left", "lost", "restarting", Rejection]
+"""How a script's worker ends. With "lost", it asks for another attempt from the last checkpoint. With
+"restarting", it starts its script again in order to become the main worker.
 """
-Outcome = Literal["done", "stopped", "left", "lost"]
-"""How a script's worker ends. With "lost", it asks for another attempt from the last checkpoint."""
 
 
 class ScriptRecord(NamedTuple):
     """An event in a script after `step` steps: one more step, the end of `epoch`, or logged metrics.
 
-    "saved" means that the main worker has saved a checkpoint, which needs the scheduler's state.
+    "saved" means that the source has saved a checkpoint, which needs the scheduler's state.
     """
 
     kind: Literal["step", "epoch", "validation", "saved"]
@@ -345,11 +366,19 @@ class ReplicaProgress(NamedTuple):
         failing: For how long its requests to a reducer have been failing.
         near_driver: True if it is on the driver's host.
         speed: Its speed, if it has computed since its previous report.
-        records: If it is the main worker, what has happened since its previous report.
+        records: If it is the source, what has happened since its previous report.
         length: The steps and the epochs at which the script's current loops will end, if it says so.
         published: The plan for whose joiners it has published its state.
         unpublished: True if it has failed to publish that state.
         outcome: Set in its last report.
+        reason: The cause of an ``outcome`` that is "lost" or a `Rejection`.
+        published_at: The place at which it has saved the state for ``published``.
+        longest_in_script: The longest time that its script has taken between two collectives.
+        confirmed: True once it has shown that it agrees with the older workers.
+        failed_at: The place at which its previous process had joined, if that was not admitted.
+        holding: The place at which it waits because of `ReplicaPlan.holds`.
+        skipped_setup: True if its script has skipped set-up code that only the main worker runs.
+        restart_obstacle: Why it does not obey `ReplicaPlan.restarting`.
     """
 
     generation: Increment
@@ -367,6 +396,14 @@ class ReplicaProgress(NamedTuple):
     published: ReplicaPlan | None = None
     unpublished: bool = False
     outcome: Outcome | None = None
+    reason: str = ""
+    published_at: Place = "step"
+    longest_in_script: Duration = 0.0
+    confirmed: bool = False
+    failed_at: Place | None = None
+    holding: Place | None = None
+    skipped_setup: bool = False
+    restart_obstacle: str | None = None
 
 
 @message(87)
@@ -391,11 +428,12 @@ class PlanState:
     Attributes:
         plan: The newest plan, if the attempt has started.
         start: The plan under which this worker starts, once its state is available.
-        checkpoint: The number of the checkpoint that the main worker must save, or 0.
-        stop: True if the main worker must save a checkpoint and end the run.
+        checkpoint: The number of the checkpoint that the source must save, or 0.
+        stop: True if the source must save a checkpoint and end the run.
         status: The run's status, or "lost" if another attempt follows.
         error: Why the run has failed.
         steps: The steps that the scheduler has counted.
+        place: If this worker is a newcomer, the place at which its state was saved.
     """
 
     plan: ReplicaPlan | None = None
@@ -405,6 +443,7 @@ class PlanState:
     status: str = "running"
     error: str | None = None
     steps: int = 0
+    place: Place | None = None
 
     @property
     def key(self) -> list[int]:

@@ -63,7 +63,17 @@ class ValidationEnd(JournalEntry):
 
 
 WorkerEventKind = Literal[
-    "preparing", "joined", "left", "evicted", "straggling", "recovered", "disabled", "enabled"
+    "preparing",
+    "joined",
+    "left",
+    "evicted",
+    "straggling",
+    "recovered",
+    "disabled",
+    "enabled",
+    "rejected",
+    "deferred",
+    "promoted",
 ]
 
 
@@ -122,7 +132,7 @@ class MicrobatchesEvent(JournalEntry):
 
 
 class HintEvent(JournalEntry):
-    """The run is slower than it could be."""
+    """The run is slower than it could be, or lacks a main worker."""
 
     kind: Literal["hint"]
     message: str
@@ -240,6 +250,7 @@ class RunDocument(TypedDict):
         evicted: Why each absent worker was removed from the run, by name.
         left: The names in `evicted` of the workers that shut down gracefully.
         disabled: The names of the workers that an operator has disabled, present or not.
+        deferred: The names of a script's workers that wait to join at the start of the next epoch.
     """
 
     run: str
@@ -283,6 +294,7 @@ class RunDocument(TypedDict):
     evicted: dict[str, str]
     left: list[str]
     disabled: list[str]
+    deferred: list[str]
 
 
 def checkpoint_age(run: RunDocument) -> float:

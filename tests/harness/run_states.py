@@ -35,6 +35,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "evicted": {},
         "left": [],
         "disabled": [],
+        "deferred": [],
         "waits_for": None,
         **changes,
     }

@@ -1,20 +1,25 @@
 """Tracks a script's workers: whose output the user sees, and which failures end the run. No I/O.
 
 All workers print nearly the same lines, so the user sees those of one *speaker*. That is the first
-launched worker that prints anything, and later always the main worker. Each line has a position, which
-consists of the script's step and the line's number within that step. A line is shown only if it comes
-after the last one that was shown. A new speaker therefore neither repeats its predecessor, nor what it
-has printed on its own way from the script's top.
+launched worker that prints anything, and later the main worker, or the oldest while there is none. Each
+line has a position, which consists of the script's step and the line's number within that step. A line
+is shown only if it comes after the last one that was shown. A new speaker therefore neither repeats its
+predecessor, nor what it has printed on its own way from the script's top.
 
 For example, the main worker prints line 0 of step 40 and dies. Its successor has kept its own recent
 lines, and sends them all. Those up to line 0 of step 40 are dropped, and the rest are shown.
+
+A worker that is not admitted never fails the run. The older workers may be about to make the same
+mistake, however, so the user hears of it only once the run has got further.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.messages import SETUP, Line, ReportScript, ScriptDirective, ScriptEnd
@@ -28,6 +33,8 @@ HEALTHY_AFTER = 600.0
 """The seconds for which a worker must train before its count of consecutive exceptions is reset."""
 RECENT = 3.0
 """A worker counts as live if it has reported within this many seconds."""
+CLAIM_TIMEOUT = 60.0
+"""The seconds of silence after which a worker loses its claim to the main worker's set-up."""
 MAX_WORKERS = 4096
 MAX_KEPT_LINES = 200
 """The number of output lines that are kept for each worker, to be shown if it fails to start."""
@@ -51,6 +58,8 @@ class ScriptWorker:
         dismissal: The reason why the worker must exit, or None if it may continue.
         gone: True once it has ended, was told to exit, or is presumed dead.
         final: True if the worker must not be restarted, because that would not help.
+        has_claim: True if it was told before it joined to run the main worker's set-up.
+        is_in_run: False if it has joined, but is missing from the run's latest status.
     """
 
     report: ReportScript
@@ -64,6 +73,16 @@ class ScriptWorker:
     dismissal: ScriptEnd | None = None
     gone: bool = False
     final: bool = False
+    has_claim: bool = False
+    is_in_run: bool = True
+
+
+class _Rejection(NamedTuple):
+    """The ``end`` of a ``worker`` that was not admitted, and the run's ``step`` at that time."""
+
+    worker: ScriptWorker
+    end: ScriptEnd
+    step: int
 
 
 class Roster:
@@ -95,6 +114,8 @@ class Roster:
         self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
         self._failures: Counter[str] = Counter()
+        self._rejections: deque[_Rejection] = deque(maxlen=MAX_WORKERS)  # not announced yet
+        self._said: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._dismissal: ScriptEnd | None = None
 
     def record(
@@ -109,17 +130,32 @@ class Roster:
             replaced = ScriptEnd(TryAgain.exit_code, f"another {report.name} has started")
             return ScriptDirective(end=replaced)
         if not worker.gone:
-            was_main, worker.report, worker.seen_at = worker.report.main, report, now
-            self._record_lines(worker, promoted=report.main and not was_main)
+            promoted = report.speaks and not worker.report.speaks
+            worker.report, worker.seen_at = report, now
+            self._record_lines(worker, promoted=promoted)
             if description is not None and worker.accepted_at is None:
                 self._record_description(worker, description, now)
-            if report.end is not None and worker.dismissal is None:
+            if report.end is not None and report.rejection is not None:
+                self._record_rejection(worker, report.end, now)
+            elif report.end is not None and worker.dismissal is None:
                 worker.dismissal, worker.final = report.end, not report.end.exit_code
                 if report.end.exit_code:
                     self._record_failure(worker, report.end, now)
         end = worker.dismissal or self._dismissal
         worker.gone = worker.gone or report.last or end is not None
-        return ScriptDirective(worker.accepted_at is not None, end)
+        grants_main = self._answer_claim(worker, now) if report.claims_main and not end else None
+        return ScriptDirective(worker.accepted_at is not None, end, grants_main)
+
+    def _answer_claim(self, worker: ScriptWorker, now: float) -> bool | None:
+        """Say whether a worker is to run the main worker's set-up; None while another is running it."""
+        for other in self.live(now, CLAIM_TIMEOUT):
+            is_setting_up = other.has_claim and other.report.step == SETUP
+            if other is not worker and other.is_in_run and (other.report.main or is_setting_up):
+                return False if other.accepted_at is not None else None
+        if self.description is None and worker.report.name not in self._launched:
+            return None  # the launched workers would wait for it, and it for their description
+        worker.has_claim = True
+        return True
 
     def _find(self, report: ReportScript, now: float) -> ScriptWorker | None:
         """Return the record of the process that sent a report, creating the record if necessary.
@@ -143,7 +179,7 @@ class Roster:
             }
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
-        worker = self.workers[report.name] = ScriptWorker(replace(report, main=False), now)
+        worker = self.workers[report.name] = ScriptWorker(replace(report, speaks=False), now)
         worker.predecessors = [n for n in earlier if n != report.incarnation][-MAX_PREDECESSORS:]
         return worker
 
@@ -151,7 +187,12 @@ class Roster:
         """Queue a worker's new lines for the user, or keep them in case it fails or takes over."""
         report, speaker = worker.report, self._speaker
         vacant = (speaker is None or speaker.gone) and self._position[0] == SETUP
-        if promoted or (vacant and report.name in self._launched and report.lines):
+        is_silent = speaker is None or speaker.gone or not speaker.report.speaks
+        if (
+            promoted
+            or (report.speaks and is_silent)
+            or (vacant and report.name in self._launched and report.lines)
+        ):
             self._speaker = worker
         if worker is not self._speaker:
             worker.unshown.extend(report.lines)
@@ -178,14 +219,54 @@ class Roster:
         if self.description is None and worker.report.name not in self._launched:
             return  # the worker sends its description again with its next report
         known = self.description = self.description or new
+        differences = new.identity.differences(known.identity)
         for key in ("framework", "parameters", "microbatches", "rows"):
             if (own := getattr(new, key)) != (expected := getattr(known, key)):
-                difference = f"it has {key} = {own}, and the run has {expected}"
-                error = f"the script does not match run {self._run}: {difference}"
-                worker.dismissal = ScriptEnd(UserError.exit_code, error)
+                differences.append(f"it has {key} = {own}, and the run has {expected}")
+        if differences:
+            error = f"the script does not match run {self._run}: {'; '.join(differences)}"
+            worker.dismissal = ScriptEnd(UserError.exit_code, error)
+            if self._steps is None:  # nothing shows yet which of two launched workers is right
                 self._record_failure(worker, worker.dismissal, now)
-                return
+            else:
+                self._turn_away(worker, worker.dismissal)
+                self._say(f"{worker.report.name} was turned away: {error}")
+            return
+        for package, version in new.identity.versions.items():
+            if version != (expected := known.identity.versions.get(package, version)):
+                self._say_once(
+                    f"warning: {worker.report.name} has {package} {version}, and the run has "
+                    f"{expected}: install the same version if their results must be identical"
+                )
         worker.accepted_at, worker.accepted_step = now, self._steps or 0
+
+    def _turn_away(self, worker: ScriptWorker, end: ScriptEnd) -> None:
+        worker.dismissal, worker.final = end, True
+        if worker.report.name in self._launched:
+            self.last_failure = error_class(end.exit_code)(f"{worker.report.name}: {end.error}")
+
+    def _record_rejection(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
+        """Record the failure of a worker that was not admitted."""
+        report = worker.report
+        is_shared = any(one[:2] == (_place_of(end), report.step) for one in self._exceptions)
+        if is_shared and self._is_last(worker):  # the older workers have failed in the same way
+            worker.dismissal = end
+            self._record_failure(worker, end, now)
+            return
+        if report.rejection == "turned_away":
+            self._turn_away(worker, end)
+        self._rejections.append(_Rejection(worker, end, max(report.step, self._steps or 0)))
+
+    def _announce_rejections(self, steps: float) -> None:
+        """Tell the user about the workers that were not admitted before the run had ``steps`` steps."""
+        while self._rejections and self._rejections[0].step < steps and self.error is None:
+            worker, end, _ = self._rejections.popleft()
+            if end.traceback:
+                self._say_once(f"{worker.report.name}: {end.traceback.rstrip()}")
+            fate = "was turned away" if worker.final else "could not join within an epoch"
+            reason = " for the reason above" if end.error in self._said else f": {end.error}"
+            self._said.append(end.error)
+            self._say(f"{worker.report.name} {fate}{reason}")
 
     def _record_failure(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
         name, mistake = worker.report.name, end.exit_code == UserError.exit_code
@@ -217,17 +298,27 @@ class Roster:
 
         That is the case if the script has failed in the same place and step before, and either no other
         worker is left, or both failures were in a main worker, which runs code that the others skip.
-        Only the frames of tracebacks are compared, because the message may vary.
         """
-        frames = [line for line in end.traceback.splitlines() if line.startswith('  File "')]
-        report, place = worker.report, "\n".join(frames) or end.error
+        report, place = worker.report, _place_of(end)
         if end.traceback and all(place != one[0] for one in self._exceptions):
             self._say(f"{report.name}: {end.traceback.rstrip()}")
         earlier = [main for *where, main in self._exceptions if where == [place, report.step]]
         self._exceptions.append((place, report.step, report.main))
+        for rejection in list(self._rejections):
+            if _place_of(rejection.end) == place:  # so that failure was not due to joining
+                self._rejections.remove(rejection)
+                earlier.append(False)
+        return bool(earlier) and (self._is_last(worker) or (report.main and any(earlier)))
+
+    def _is_last(self, worker: ScriptWorker) -> bool:
+        """Return True if no other live worker has the script's state."""
         others = [one for one in self.live(worker.seen_at) if one is not worker]
-        is_last = all(one.report.step == SETUP for one in others)
-        return bool(earlier) and (is_last or (report.main and any(earlier)))
+        return all(one.report.step == SETUP for one in others)
+
+    def _say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.append(text)
+            self._say(text)
 
     def _say(self, text: str) -> None:
         self.messages.append(Line("stderr", text))
@@ -235,6 +326,10 @@ class Roster:
     def observe(self, run: RunDocument) -> None:
         """Record the run's step count, and which workers have trained since they were accepted."""
         self._steps = run["steps"]
+        # The step in which all workers fail may still be counted, so the next one is the proof.
+        self._announce_rejections(self._steps - 1)
+        for name, one in self.workers.items():
+            one.is_in_run = one.joined_as is None or name in run["workers"]
         for name, status in run["workers"].items():
             worker = self.workers.get(name)
             if worker is None or status["incarnation"] in worker.predecessors:
@@ -278,3 +373,10 @@ class Roster:
     def dismiss(self, end: ScriptEnd) -> None:
         """Make the driver answer all further reports of workers with an instruction to exit."""
         self._dismissal = self._dismissal or end
+        self._announce_rejections(math.inf)
+
+
+def _place_of(end: ScriptEnd) -> str:
+    """Return what identifies a failure: the frames of its traceback, because its message may vary."""
+    frames = [line for line in end.traceback.splitlines() if line.startswith('  File "')]
+    return "\n".join(frames) or end.error

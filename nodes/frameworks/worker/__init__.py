@@ -10,6 +10,7 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 - `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a
   script that trains without joining.
 - `torchrun` explains the failure of a script that was written for that launcher.
+- `identity` hashes the user's code and arguments, which must be those of the run.
 - `output` records what the script prints.
 """
 

@@ -17,18 +17,17 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, SaveState
 from nodes.frameworks.messages import SETUP
+from nodes.frameworks.worker.identity import UserCode
+from nodes.frameworks.worker.peer import WorkerPeer
 from paramserver.base import Floats, Span
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
 from paramserver.training import Collective, ScriptReplica, StepSummary, Total
-
-if TYPE_CHECKING:
-    from nodes.frameworks.worker.peer import WorkerPeer
 
 T = TypeVar("T")
 
@@ -49,6 +48,7 @@ class ClusterGroup:
         in_host_first: True within such a block.
         joined: True once the script has called `join`.
         is_exiting: True once the script has ended, or was made to exit.
+        code: The user's code. It must be set before the script starts.
     """
 
     def __init__(self, worker: WorkerPeer) -> None:
@@ -62,6 +62,8 @@ class ClusterGroup:
         self._tasks: set[asyncio.Task[None]] = set()
         self._save: SaveState | None = None
         self._start: Path | None = None
+        self._is_confirmed = False
+        self.code: UserCode
         self._replica: ScriptReplica
         self._collective: Collective
 
@@ -104,9 +106,15 @@ class ClusterGroup:
         """See `Group.share`."""
         return self._replica.share(parts)
 
+    def claim_main(self) -> bool:
+        """See `Group.claim_main`."""
+        return self.is_main if self.joined else self._call(self._worker.claim_main)
+
     def join(self, description: Description) -> Path | None:
         """See `Group.join`."""
         self.joined = True
+        description = description.model_copy(update={"identity": self.code.identify()})
+        self._worker.standing.find_restart_obstacle = self.code.describe_edit
         self._replica = self._call(partial(self._worker.join, description))
         self._start = self._replica.start
         self._worker.on_join()
@@ -122,9 +130,16 @@ class ClusterGroup:
 
     def confirm(self) -> None:
         """See `Group.confirm`."""
+        if not self._is_confirmed:
+            self._is_confirmed = True
+            self._post(self._replica.confirm)
 
     def require_main_setup(self) -> None:
         """See `Group.require_main_setup`."""
+        if self.joined:
+            self._post(self._replica.require_main_setup)
+        elif not self._worker.has_claim:
+            self._worker.standing.skipped_setup = True
 
     def roll_back(self, reason: str) -> NoReturn:
         """See `Group.roll_back`."""
@@ -134,9 +149,7 @@ class ClusterGroup:
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """See `Group.boundary`."""
         self.arrive()
-        if place == "epoch_start":
-            return
-        if self._call(partial(self._replica.boundary, checkpoint=checkpoint)):
+        if self._call(partial(self._replica.boundary, checkpoint=checkpoint, place=place)):
             self._publish(save)
 
     def at_exit(self, save: SaveState) -> None:
@@ -148,9 +161,11 @@ class ClusterGroup:
 
         Raises:
             SystemExit: The run is over. The exit code is 0 if it has succeeded.
+            UserError: The script has not reached the place at which it was to join.
         """
         assert self._save is not None
-        self.arrive()
+        if self._start is not None:
+            raise UserError("the script has ended before the loop in which its state was saved")
         self._call(self._replica.end)
         self._publish(self._save)
 
@@ -159,6 +174,8 @@ class ClusterGroup:
             save(file := self._worker.files.new())
         except OSError as error:
             raise NotReady(f"cannot save the script's state: {error}") from None
+        if not self.is_main:  # the state may be for a main worker, whose output begins here
+            self._call(self._worker.send_output)
         self._call(partial(self._replica.saved, file))
 
     def begin(

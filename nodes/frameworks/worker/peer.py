@@ -42,7 +42,8 @@ class WorkerPeer:
 
     The worker's part in the run ends in one of three ways. The script ends, and calls `end`. Or the
     driver, the run or a signal *dismisses* the worker, whose script then gets `SystemExit` from its
-    next call of the run. Or the worker was evicted, and the peer's thread restarts the process.
+    next call of the run. Or the worker was evicted or gets another try at joining, and the peer's
+    thread restarts the process.
 
     Args:
         membership: The settings with which the peer joins the cluster.
@@ -52,6 +53,8 @@ class WorkerPeer:
         output: The script's lines for the driver.
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
+        standing: What this process knows about its admission.
+        has_claim: The result of `claim_main`, or None before there is one.
         settings: The run's settings; valid once `start` has returned.
         files: The worker's files; valid once `start` has returned.
     """
@@ -73,6 +76,11 @@ class WorkerPeer:
         self._connected: Future[str] = Future()
         self._thread = threading.Thread(target=self._main, name="paramserver", daemon=True)
         self._role = ScriptRole(membership.run or "")
+        self.standing = self._role.standing
+        self.standing.failed_at = restarter.failed_at
+        self.has_claim: bool | None = None
+        self._differs = False
+        self._sending = asyncio.Lock()  # the driver drops lines that arrive out of order
         self._loop: asyncio.AbstractEventLoop
         self._link: DriverLink
         self._wake, self._accepted = asyncio.Event(), asyncio.Event()
@@ -91,11 +99,15 @@ class WorkerPeer:
         self._leave_code = exit_code
         self.call_soon(self._wake.set)
 
-    def end(self, end: ScriptEnd | None) -> None:
-        """Report how the script has ended, unless ``end`` is None, and leave the cluster."""
+    def end(self, end: ScriptEnd | None, *, differs: bool = False) -> None:
+        """Report how the script has ended, unless ``end`` is None, and leave the cluster.
+
+        ``differs`` says that the script has failed because it differs from the older workers.
+        """
         if self._ended:
             return
         self.output.close()
+        self._differs = differs
         self._end, self._ended = end, True
         self.call_soon(self._wake.set)
         cluster, reports = self._membership.config.cluster, -1
@@ -140,6 +152,18 @@ class WorkerPeer:
             exit_within(EXIT_TIMEOUT, end)
 
     # The background thread
+
+    async def claim_main(self) -> bool:
+        """Ask the driver whether this worker is to run the main worker's set-up, until it answers."""
+        while self.has_claim is None:
+            self.has_claim = (await self._send(None, claims_main=True)).grants_main
+            if self.has_claim is None:
+                await asyncio.sleep(REPORT_INTERVAL)
+        return self.has_claim
+
+    async def send_output(self) -> None:
+        """Send the lines that are waiting, even if this worker has just ceased to speak."""
+        await self._send(None, with_lines=True)
 
     async def join(self, description: Description) -> ScriptReplica:
         """Describe the script to the driver, and join the other workers once it has accepted that."""
@@ -200,6 +224,7 @@ class WorkerPeer:
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         if self._restart_with is not None:
+            self._restarter.failed_at = self.standing.failed_at
             self._restarter.restart(self._restart_with)
 
     async def _connect(self, peer: Peer, run: str | None) -> None:
@@ -249,15 +274,27 @@ class WorkerPeer:
         if self._replica is not None and self._end is not None:
             # An exception right after a loop must not lose the checkpoint with which that loop ended.
             await self._replica.finish_upload()
+            if self._end.exit_code:
+                await self._replica.withdraw(self._end.error, differs=self._differs)
         if self._connected.done():  # before a restart, this learns whether the run is over
-            await self._send(self._end, last=self._ended)
+            directive = await self._send(self._end, last=self._ended)
+            if self._end and self.standing.rejection == "deferred" and directive.end is None:
+                echo(f"{self._end.traceback}{self._end.error}: trying again at the next epoch")
+                self._restart_with = {}
 
     @property
     def _speaks(self) -> bool:
         """True if the driver may want this worker's output."""
-        return self._replica is None or self._replica.is_main
+        return self._replica is None or self._replica.speaks
 
-    async def _send(self, end: ScriptEnd | None, *, last: bool = False) -> ScriptDirective:
+    async def _send(
+        self,
+        end: ScriptEnd | None,
+        *,
+        last: bool = False,
+        claims_main: bool = False,
+        with_lines: bool = False,
+    ) -> ScriptDirective:
         """Send one report, and dismiss the worker if the reply says so."""
         output, speaks, body = self.output, self._speaks, b""
         if self._description is not None and not self._accepted.is_set():
@@ -265,14 +302,18 @@ class WorkerPeer:
         report = ReportScript(
             self._link.run or "",
             *self._membership.me,
-            main=speaks and self._replica is not None,
+            main=self._replica is not None and self._replica.is_main,
+            speaks=self._replica is not None and speaks,
             step=output.step,
-            lines=output.take() if speaks else [],
+            lines=output.take() if speaks or with_lines else [],
             status=output.status if speaks else "",
             end=end,
             last=last,
+            rejection=self.standing.rejection,
+            claims_main=claims_main,
         )
-        directive = await self._link.request(report, body)
+        async with self._sending:
+            directive = await self._link.request(report, body)
         self._reports += 1
         if directive.end is not None:
             self._dismiss(directive.end)

@@ -18,10 +18,12 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
+from nodes.errors import NotAdmitted
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.worker.cluster_group import ClusterGroup
+from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.restart import Restarter
@@ -33,7 +35,8 @@ from paramserver.cluster import use_private_jitter
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.operating_system import die_with_parent
 
-MAX_ERROR_CHARS = 1000
+MAX_ERROR_CHARS = 16_000
+"""The limit on an error message, which may list several findings with their remedies."""
 _PACKAGES = tuple(
     str(Path(__file__).parents[3] / name) + os.sep for name in ("nodes", "paramserver")
 )
@@ -70,6 +73,7 @@ def run_script(membership: Membership, restarter: Restarter, command: ScriptComm
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = path = os.path.abspath(file)
+    group.code = UserCode(command, Path(path))
     set_up(group)
     try:
         if command.is_module:
@@ -182,7 +186,8 @@ class _Process:
                 self._group.lock_file.unlink()
             return 0
         if worker.dismissal is None and self._signal is None:
-            return self.fail(describe_end(error, self._script, joined=self._group.joined))
+            end = describe_end(error, self._script, joined=self._group.joined)
+            return self.fail(end, differs=isinstance(error, NotAdmitted))
         worker.end(None)
         if self._signal is not None:
             exit_by_signal(self._signal)
@@ -191,9 +196,15 @@ class _Process:
             echo(f"paramserver: {worker.dismissal.error}")
         return worker.dismissal.exit_code
 
-    def fail(self, end: ScriptEnd) -> int:
-        """Report a failure to the driver and in this process's own output, and return its exit code."""
-        self._worker.end(end)
+    def fail(self, end: ScriptEnd, *, differs: bool = False) -> int:
+        """Report a failure to the driver and in this process's own output, and return its exit code.
+
+        A worker that gets another try restarts instead. See `WorkerPeer.end` for ``differs``.
+        """
+        self._worker.end(end, differs=differs)
+        if self._worker.standing.rejection is not None:
+            error = f"this worker was turned away: {end.error}"
+            end = ScriptEnd(UserError.exit_code, error, end.traceback)
         echo(f"{end.traceback}paramserver: {end.error}")
         exit_within(EXIT_TIMEOUT, ScriptEnd(end.exit_code))
         return end.exit_code

@@ -17,6 +17,7 @@ from typing import NoReturn
 
 from paramserver.base import pipe_with
 from paramserver.peer import BootstrapInfo
+from paramserver.scheduler.messages import Place
 from paramserver_kernels.operating_system import child_processes
 
 VARIABLE = "_PARAMSERVER_RESTART"
@@ -29,15 +30,20 @@ class Restarter:
         name: The worker's name in the previous execution, if there was one.
         run: Its run.
         bootstrap: What its launcher had sent, if it has one.
+        failed_at: The place at which it had joined the run, if it was not admitted there.
     """
 
     def __init__(self) -> None:
         self.name: str | None = None
         self.run: str | None = None
         self.bootstrap: BootstrapInfo | None = None
+        self.failed_at: Place | None = None
         if (descriptor := os.environ.pop(VARIABLE, None)) is not None:
             with open(int(descriptor), "rb") as file:
-                self.name, self.run, line = json.load(file)
+                inherited = json.load(file)
+            self.name, self.run = inherited["name"], inherited["run"]
+            self.failed_at = inherited["failed_at"]
+            line = inherited["bootstrap"]
             self.bootstrap = BootstrapInfo.decode(line.encode(), f"in {VARIABLE}") if line else None
         self._environment, self._directory = dict(os.environ), os.getcwd()
         self._inherited = child_processes()  # such as the `tee` of a shell's process substitution
@@ -45,7 +51,13 @@ class Restarter:
     def restart(self, variables: Mapping[str, str]) -> NoReturn:
         """Kill the script's children, and execute the command again. Any thread may call this."""
         line = self.bootstrap.encode().decode() if self.bootstrap is not None else None
-        pipe = pipe_with(json.dumps([self.name, self.run, line]).encode())
+        inherited = {
+            "name": self.name,
+            "run": self.run,
+            "failed_at": self.failed_at,
+            "bootstrap": line,
+        }
+        pipe = pipe_with(json.dumps(inherited).encode())
         os.set_inheritable(pipe.fileno(), True)
         _kill(child_processes() - self._inherited)
         with contextlib.suppress(OSError):

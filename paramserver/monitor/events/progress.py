@@ -75,7 +75,7 @@ class EventLines:
                 self._write(event["message"])
             case "left" | "evicted" | "straggling" | "recovered" | "microbatches":
                 self._write(event["message"])
-            case "disabled" | "enabled" | "learning_rate" | "hint":
+            case "disabled" | "enabled" | "deferred" | "promoted" | "learning_rate" | "hint":
                 self._write(event["message"])
             case "progress" if pending:
                 validating = event["run"]["phase"] == "validate"

@@ -169,6 +169,7 @@ def _run_lines(run: ListedRun) -> list[str]:
         *format_columns([(f"  {name}", *format_shares(times[name])) for name in active], "<>>>"),
         *_worker_problems(state),
         *(f"  disabled {name}" for name in state["disabled"]),
+        *(f"  {name} waits for the next epoch" for name in state["deferred"]),
         *([f"  waiting for {state['waits_for']}"] if state["waits_for"] else []),
         *([f"  {_checkpoint(checkpoint_age(state), saved=saved)}"] if is_training(state) else []),
     ]

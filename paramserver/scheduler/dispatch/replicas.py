@@ -11,10 +11,30 @@ from dataclasses import dataclass, field
 from paramserver.base import PeerId
 from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.dispatch.balancing import planned_shares
-from paramserver.scheduler.messages import ReplicaPlan, ReplicaProgress
+from paramserver.scheduler.messages import Place, ReplicaPlan, ReplicaProgress
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer
 from paramserver.scheduler.state.workers import Workers
+
+PATIENCE = 10
+"""The multiple of ``recovery_timeout`` that a script may take for work of unknown duration."""
+
+
+@dataclass
+class Vacancy:
+    """The search for a main worker, which lasts until a successor is confirmed.
+
+    Attributes:
+        since: The time at which the wait for the next successor began.
+        lost_successors: The number of successors that were lost before they were confirmed.
+        survivor: The replica that was asked to restart. At most one is asked.
+        is_given_up: True if the replicas no longer hold for a successor.
+    """
+
+    since: float
+    lost_successors: int = 0
+    survivor: Peer | None = None
+    is_given_up: bool = False
 
 
 @dataclass
@@ -26,7 +46,12 @@ class Replicas:
         starts: The *replicas*, which are the members that have been given a state to start from, each
             with the plan under which it starts. The other members are *joiners*.
         progress: The last report of each active worker, without its records.
-        published: The plan for whose joiners the main worker has published its state.
+        published: The plan for whose joiners the source has published its state.
+        published_at: The place at which it has saved that state.
+        newcomers: The replicas that are not confirmed yet, each with the place at which it has joined.
+        deferred: The workers that have failed to join within an epoch, and are not members yet.
+        has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
+        vacancy: The search for a main worker, if there is one.
         examples: The most examples that a step has had; 0 until the first step.
         disabled: The names of the workers that were disabled when the plan was made.
         lost: True if the attempt has failed in a way that the next attempt repairs.
@@ -36,6 +61,11 @@ class Replicas:
     starts: dict[Peer, ReplicaPlan] = field(default_factory=dict)
     progress: dict[Peer, ReplicaProgress] = field(default_factory=dict)
     published: ReplicaPlan | None = None
+    published_at: Place = "step"
+    newcomers: dict[Peer, Place] = field(default_factory=dict)
+    deferred: list[Peer] = field(default_factory=list)
+    has_rejected: bool = False
+    vacancy: Vacancy | None = None
     examples: int = 0
     disabled: list[str] = field(default_factory=list)
     lost: bool = False
@@ -45,9 +75,30 @@ class Replicas:
         """The members that wait for a state."""
         return [peer for peer in self.plan.members if peer not in self.starts] if self.plan else []
 
+    @property
+    def confirmed(self) -> list[PeerId]:
+        """The replicas whose state the run may continue from."""
+        return [peer for peer in self.starts if peer not in self.newcomers]
+
+    @property
+    def lacks_main(self) -> bool:
+        """True if the attempt has started, and its newest plan has no main worker."""
+        return self.plan is not None and self.plan.main is None
+
+    def is_holding(self, place: Place) -> bool:
+        """Return True if a confirmed replica waits at ``place`` for a new plan."""
+        return any(self.progress[peer].holding == place for peer in self.confirmed)
+
+    def forget(self, peer: PeerId) -> None:
+        """Drop what is known about a worker that is no longer active."""
+        del self.progress[peer]
+        self.starts.pop(peer, None)
+        self.newcomers.pop(peer, None)
+
     def found(self, founder: PeerId, microbatches: int) -> None:
         """Make the first plan, whose only member starts from the checkpoint or the script's top."""
-        self.plan = self.starts[founder] = ReplicaPlan(1, [founder], [microbatches])
+        self.plan = ReplicaPlan(1, [founder], [microbatches], main=founder, source=founder)
+        self.starts[founder] = self.plan
 
     def admit(self) -> bool:
         """Let the joiners start for which a state is published; return True if there are any.
@@ -63,31 +114,74 @@ class Replicas:
             return False
         admitted = [peer for peer in self.joiners if peer in plan.members]
         self.starts |= dict.fromkeys(admitted, plan)
+        # A worker that joins at `prepare` skips nothing, so its state is as good as the founder's.
+        if self.published_at != "prepare":
+            self.newcomers |= dict.fromkeys(admitted, self.published_at)
         self.published = None
         return bool(admitted)
 
-    def follow_members(self, workers: Workers, now: float) -> bool:
-        """Make a new plan if the workers have changed; return True if so."""
+    def choose_members(self, workers: Workers, now: float) -> list[PeerId]:
+        """Return the members of the next plan, and defer the workers that may not join yet."""
         assert self.plan is not None
         members = [peer for peer in self.plan.members if peer in workers.active]
-        if len(members) == len(self.plan.members) == len(workers.active):
-            if self.disabled == sorted(workers.disabled):
-                return False
-        else:
-            members += [peer for peer in workers.active if peer not in self.plan.members]
+        known = set(members)
+        deferred = []
+        for peer in self.progress:
+            if peer in known:
+                continue
+            if self._may_join(peer):
+                members.append(peer)
+                continue
+            deferred.append(peer)
+            if peer not in self.deferred:
+                workers.journal.record_worker("deferred", peer.name, now)
+        self.deferred = deferred
+        return members
+
+    def _may_join(self, peer: PeerId) -> bool:
+        failed_at = self.progress[peer].failed_at
+        if failed_at is None or self.is_holding("epoch_start"):
+            return True
+        # The replicas hold there only for a main worker, which must run the epoch's closing code.
+        return failed_at == "step" and self.is_holding("loop_end")
+
+    def _assign_roles(self, members: list[PeerId], main: PeerId | None) -> ReplicaPlan:
+        """Return the newest plan with these members and their roles, but with the old shares."""
+        assert self.plan is not None
+        holds: list[Place] = ["epoch_start"] if self.deferred else []
+        restarting = None
+        if main is None and self.vacancy is not None:
+            if any(self.progress[peer].failed_at == "step" for peer in self.deferred):
+                holds.append("loop_end")
+            elif not (self.deferred or self.vacancy.is_given_up):
+                holds.append("loop_end")
+                restarting = None if self.has_rejected else self.vacancy.survivor
+        source = main if main in self.confirmed else members[0]
+        return self.plan._replace(
+            members=members, main=main, source=source, holds=holds, restarting=restarting
+        )
+
+    def revise(
+        self, members: list[PeerId], main: PeerId | None, workers: Workers, now: float
+    ) -> bool:
+        """Make a new plan if the workers or their roles have changed; return True if so."""
+        assert self.plan is not None
+        draft = self._assign_roles(members, main)
+        if draft == self.plan and self.disabled == sorted(workers.disabled):
+            return False
         self.disabled, count = sorted(workers.disabled), self.plan.microbatches
         if workers.spec.elastic_microbatches:
             usable = len(_usable(members, workers))
             count = max(count, min(usable, self.examples or usable))
-        self.publish(members, count, workers, now)
+        self.publish(draft, count, workers, now)
         return True
 
     def usable(self, workers: Workers) -> list[Worker]:
         """Return the members that may get microbatches, in the order of the plan."""
         return _usable(self.plan.members, workers) if self.plan else []
 
-    def publish(self, members: list[PeerId], count: int, workers: Workers, now: float) -> None:
-        """Make a new plan, which divides `count` microbatches by the members' planned speeds."""
+    def publish(self, draft: ReplicaPlan, count: int, workers: Workers, now: float) -> None:
+        """Make `draft` the new plan, with `count` microbatches divided by the planned speeds."""
         assert self.plan is not None
         if count != self.plan.microbatches:
             message = (
@@ -95,11 +189,11 @@ class Replicas:
                 "bit-identical results"
             )
             workers.journal.record_microbatches(count, message, now)
-        usable = _usable(members, workers)
+        usable = _usable(draft.members, workers)
         shares = planned_shares(usable, count, (self.examples or count) / count)
         by_peer = {worker.id: share for worker, share in zip(usable, shares, strict=True)}
-        shares = [by_peer.get(peer, 0) for peer in members]
-        self.plan = ReplicaPlan(self.plan.generation + 1, members, shares)
+        shares = [by_peer.get(peer, 0) for peer in draft.members]
+        self.plan = draft._replace(generation=self.plan.generation + 1, shares=shares)
 
 
 def _usable(members: list[PeerId], workers: Workers) -> list[Worker]:

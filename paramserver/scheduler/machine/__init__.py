@@ -11,6 +11,8 @@ divided is in `paramserver.scheduler.dispatch`.
     assignment      chooses a worker's next task, and takes tasks away from stragglers
     controls        an operator's changes: batch size, learning rate, disabled workers
     review          adapts the microbatches to unequal workers, and says why a run is slow
+    scripts         the reports and evictions of workers that execute a script
+    succession      chooses a script's main worker, and its successor
     progress        the part of the state that a checkpoint stores
     report          builds the run's status document and the driver's directive
 """

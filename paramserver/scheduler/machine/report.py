@@ -57,6 +57,12 @@ def _phase(run: Run) -> Phase:
     return Phase.TRAIN if run.phase is Phase.SOLVE else run.phase
 
 
+def _waits_for(run: Run, now: float) -> str | None:
+    if run.finished:
+        return None
+    return "a main worker" if run.replicas.lacks_main else run.workers.waits_for(now)
+
+
 def describe(run: Run, now: float) -> RunDocument:
     """Return the run's status as of time `now`, for progress output, the status page and results."""
     statistics, layer = run.statistics, run.statistics.pretrained
@@ -103,7 +109,7 @@ def describe(run: Run, now: float) -> RunDocument:
             "best": run.early_stopping.history.best,
         },
         "stopped_because": run.stopped_because,
-        "waits_for": None if run.finished else run.workers.waits_for(now),
+        "waits_for": _waits_for(run, now),
         "curves": {
             "training": statistics.training.dump(),
             "validation": statistics.validation.dump(),
@@ -128,6 +134,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "evicted": evicted,
         "left": [name for name, reason in evicted.items() if reason == GRACEFUL_EXIT],
         "disabled": sorted(run.workers.disabled),
+        "deferred": sorted(peer.name for peer in run.replicas.deferred),
     }
 
 

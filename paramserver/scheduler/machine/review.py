@@ -141,7 +141,7 @@ def _replan(run: Run, count: int, now: float) -> None:
     """Divide the coming steps into `count` microbatches, and those by the planned speeds."""
     run.has_adapted |= count != run.step.microbatches
     if run.replicas.plan is not None:
-        run.replicas.publish(run.replicas.plan.members, count, run.workers, now)
+        run.replicas.publish(run.replicas.plan, count, run.workers, now)
     elif count != run.step.microbatches:
         run.step.set_microbatches(count, "to suit the workers' speeds", run.journal, now)
     run.step.redistribute(run.workers)

@@ -6,19 +6,27 @@ top. So a worker is evicted only if its process has gone, or if it keeps another
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterable, Iterator
 
 from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.errors import TryAgain, UserError
+from paramserver.scheduler.dispatch.replicas import PATIENCE
+from paramserver.scheduler.machine import succession
 from paramserver.scheduler.machine.run import Run
-from paramserver.scheduler.messages import PlanState, ReplicaProgress, ScriptRecord, SnapshotAt
+from paramserver.scheduler.messages import (
+    PlanState,
+    ReplicaPlan,
+    ReplicaProgress,
+    ScriptRecord,
+    SnapshotAt,
+)
 from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.records import MetricSums, Worker
-from paramserver.scheduler.state.workers import GRACEFUL_EXIT
+from paramserver.scheduler.state.workers import GRACEFUL_EXIT, NOT_ADMITTED
 
-PATIENCE = 10
-"""The multiple of ``recovery_timeout`` that a script may take for work of unknown duration."""
+RESTARTING = "it starts its script again to become the main worker"
 
 
 def plan_state(run: Run, peer: PeerId) -> PlanState:
@@ -38,6 +46,7 @@ def plan_state(run: Run, peer: PeerId) -> PlanState:
         status="lost" if group.lost else run.status,
         error=run.error,
         steps=run.statistics.steps,
+        place=group.newcomers.get(peer),
     )
 
 
@@ -53,19 +62,41 @@ def record(run: Run, worker: Worker, progress: ReplicaProgress, now: float) -> N
         statistics.planned_steps, statistics.planned_epochs = progress.length
     for one in progress.records:
         _apply(run, one, now)
-    group.published = progress.published or group.published
+    if progress.confirmed and worker.id in group.newcomers:
+        del group.newcomers[worker.id]
+        group.has_rejected = False
+    if progress.published is not None:
+        group.published, group.published_at = progress.published, progress.published_at
     if progress.unpublished:
         _evict_joiners(run, "the state for it could not be uploaded", now)
+    if progress.restart_obstacle is not None and group.lacks_main:
+        reason = f"{worker.id.name} cannot restart ({progress.restart_obstacle})"
+        succession.give_up(run, reason, now)
+    _record_outcome(run, worker.id, progress, now)
+
+
+def _record_outcome(run: Run, peer: PeerId, progress: ReplicaProgress, now: float) -> None:
+    group = run.replicas
+    assert group.plan is not None
     if progress.outcome == "left":
-        run.evict(worker.id, GRACEFUL_EXIT, now)
+        run.evict(peer, GRACEFUL_EXIT, now)
+    elif progress.outcome == "restarting":
+        run.evict(peer, RESTARTING, now)
+        if group.vacancy is not None:
+            group.vacancy.since = now
+    elif progress.outcome in ("deferred", "turned_away"):
+        group.has_rejected = True
+        run.evict(peer, NOT_ADMITTED + progress.reason, now)
+        if progress.outcome == "turned_away" and peer == group.plan.main:
+            succession.give_up(run, f"{peer.name} was not admitted", now)
     elif progress.outcome == "lost":
-        _lose(run, "the main worker was lost before it had run the end of the script", now)
+        _lose(run, progress.reason, now)
     elif progress.outcome is not None:
         run.finish(progress.outcome, now)
 
 
 def _apply(run: Run, one: ScriptRecord, now: float) -> None:
-    """Count a record, unless the previous main worker has already reported it."""
+    """Count a record, unless the previous source has already reported it."""
     statistics, group = run.statistics, run.replicas
     run.revision += 1
     if one.kind == "epoch":
@@ -96,7 +127,7 @@ def _apply(run: Run, one: ScriptRecord, now: float) -> None:
 
 
 def snapshot(run: Run, step: int | None) -> SnapshotAt:
-    """Return the scheduler's part of the checkpoint that the main worker has saved at ``step``."""
+    """Return the scheduler's part of the checkpoint that the source has saved at ``step``."""
     if run.snapshot is not None and run.snapshot["step"] == step:
         return SnapshotAt(step, run.snapshot)
     return SnapshotAt(step, None, unavailable=True)
@@ -108,22 +139,38 @@ def follow_workers(run: Run, now: float) -> None:
     if run.finished or (group.plan is None and not _found(run, now)):
         return
     assert group.plan is not None
-    if (main := group.plan.members[0]) not in workers.active:
-        _evict_joiners(run, f"{main.name} is gone, from which it was to get its state", now)
-    gone = [peer for peer in group.starts if peer not in workers.active]
-    for peer in gone:
-        del group.starts[peer]
-    group.progress = {peer: one for peer, one in group.progress.items() if peer in workers.active}
+    oldest = group.plan.members[0]
+    _evict_dependents(run, group.plan, now)
+    for peer in [peer for peer in group.progress if peer not in workers.active]:
+        group.forget(peer)
     if group.starts:
-        run.revision += group.follow_members(workers, now) + group.admit()
+        members = group.choose_members(workers, now)
+        main = succession.choose_main(run, members, now)
+        run.revision += group.revise(members, main, workers, now) + group.admit()
         run.step.microbatches = group.plan.microbatches
     elif run.stop_reason is not None:
         run.finish("stopped", now)
-    elif (error := workers.fatal_errors.get(gone[0])) is not None:
-        run.fail(f"{gone[0].name}: {error}", UserError.exit_code, now)
+    elif (error := workers.fatal_errors.get(oldest)) is not None:
+        run.fail(f"{oldest.name}: {error}", UserError.exit_code, now)
+    elif (reason := workers.evicted.get(oldest, "evicted")) == RESTARTING:
+        _lose(run, f"{oldest.name} has saved the state, and {reason}", now)
     else:
-        reason = workers.evicted.get(gone[0], "evicted")
-        _lose(run, f"no worker with the script's state is left ({gone[0].name}: {reason})", now)
+        _lose(run, f"no worker with the script's state is left ({oldest.name}: {reason})", now)
+
+
+def _evict_dependents(run: Run, plan: ReplicaPlan, now: float) -> None:
+    """Evict the joiners and newcomers that cannot go on because an older member is gone."""
+    active = run.workers.active
+    # The replicas may still follow an earlier plan, whose source was the oldest member.
+    for source in (plan.source, plan.members[0]):
+        if source is not None and source not in active:
+            _evict_joiners(run, f"{source.name} is gone, from which it was to get its state", now)
+    # The others are compared with the oldest member, so a newcomer must never become that.
+    for peer in plan.members:
+        if peer in run.replicas.newcomers:
+            run.evict(peer, "no older worker is left to confirm it", now)
+        elif peer in active:
+            break
 
 
 def _found(run: Run, now: float) -> bool:
@@ -136,11 +183,30 @@ def _found(run: Run, now: float) -> bool:
     patience = spec.recovery_timeout if more_are_starting else spec.timeout
     if len(arrived) < spec.min_workers and now - arrived[0].joined_at < patience:
         return False
-    founder = min(arrived, key=lambda w: (w.is_doubtful, not group.progress[w.id].near_driver))
+    if (founder := _choose_founder(run, arrived, now)) is None:
+        return False
     group.found(founder.id, max(run.step.microbatches, spec.table.microbatches))
     run.start_training(now)
     run.revision += 1
     return True
+
+
+def _choose_founder(run: Run, arrived: list[Worker], now: float) -> Worker | None:
+    """Return the attempt's first worker, or None to wait for one that is fit to be the main worker."""
+    progress, spec = run.replicas.progress, run.spec
+    able = [worker for worker in arrived if not progress[worker.id].skipped_setup]
+    # Nothing checks a founder, so a worker that has failed to be admitted is the last resort.
+    preferred = [worker for worker in able if progress[worker.id].failed_at is None]
+    if not preferred:
+        since = arrived[0].joined_at
+        may_come = now - max(since, run.workers.last_preparing) < spec.recovery_timeout
+        if may_come and now - since < PATIENCE * spec.recovery_timeout:
+            return None
+    if not able:
+        for worker in arrived:
+            run.evict(worker.id, RESTARTING, now)
+        return None
+    return min(preferred or able, key=lambda w: (w.is_doubtful, not progress[w.id].near_driver))
 
 
 def _evict_joiners(run: Run, reason: str, now: float) -> None:
@@ -154,18 +220,20 @@ def _lose(run: Run, error: str, now: float) -> None:
 
 
 def tick(run: Run, now: float) -> None:
-    """Evict the workers that are dead or hung."""
+    """Evict the workers that are dead or hung, and bound the wait for a main worker."""
+    succession.review_vacancy(run, now)
     evictions = dict(_dead(run, now)) or dict(_hung(run, now))
     for peer, reason in evictions.items():
         run.evict(peer, reason, now)
 
 
-def _waiting(run: Run, now: float) -> list[ReplicaProgress]:
-    """Return the reports of the responsive replicas that have waited in a collective for a while."""
-    group, workers = run.replicas, run.workers
+def _waiting(run: Run, peers: Iterable[PeerId], now: float) -> list[ReplicaProgress]:
+    """Return the reports of those replicas that are responsive, and have waited for a while."""
+    workers = run.workers
+    reports = {peer: run.replicas.progress[peer] for peer in peers}
     return [
         progress
-        for peer, progress in group.progress.items()
+        for peer, progress in reports.items()
         if progress.activity in ("waiting", "ending")
         and progress.seconds >= run.spec.heartbeat_interval
         and now - workers.active[peer].last_seen <= workers.heartbeat_timeout / 2
@@ -182,19 +250,22 @@ def _dead(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
         has_exited = closed is not None and (
             worker.suspected or closed - worker.last_seen <= 2 * spec.heartbeat_interval
         )
-        limit = spec.recovery_timeout * (1 if group.joiners else PATIENCE)
-        is_awaited = peer not in group.starts or _waiting(run, now)
+        limit = spec.recovery_timeout * (1 if group.joiners or group.newcomers else PATIENCE)
+        is_awaited = peer not in group.starts or _waiting(run, group.confirmed, now)
         if has_exited or is_awaited or now - worker.last_seen > limit:
             yield peer, reason
 
 
 def _hung(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
     """Mark the replicas for which others wait, and yield those that have taken too long."""
-    group, spec, waiting = run.replicas, run.spec, _waiting(run, now)
-    longest = max((progress.longest for progress in group.progress.values()), default=0.0)
+    group, spec = run.replicas, run.spec
+    waiting = _waiting(run, group.starts, now)
+    confirmed = group.confirmed
     for peer in group.starts:
         own, worker = group.progress[peer], run.workers.active[peer]
-        if own.failing > spec.timeout and any(not other.failing for other in waiting):
+        # Evicting the last confirmed replica would not help the newcomers that wait for it.
+        is_needed = confirmed == [peer]
+        if own.failing > spec.timeout and not is_needed and any(not one.failing for one in waiting):
             yield peer, f"it cannot reach a shard: {worker.transient_error}"
         is_waiting = own.activity in ("waiting", "ending")
         ahead = [
@@ -203,11 +274,23 @@ def _hung(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
             if other.activity == "waiting" and (other.collective > own.collective or not is_waiting)
         ]
         waited = min(max((other.seconds for other in ahead), default=0.0), own.seconds)
-        limit = PATIENCE * spec.recovery_timeout
-        if own.activity == "computing" and own.longest:  # the first microbatch may be compiling
-            limit = max(spec.recovery_timeout, STRAGGLER_FACTOR * longest)
         where = "a microbatch" if own.activity == "computing" else "its script"
         reason = f"the other workers have waited {waited:.0f} s for {where}"
-        worker.straggling = reason if waited > spec.timeout else None
-        if waited > limit:
+        worker.straggling = reason if waited > spec.timeout and not own.holding else None
+        if waited and not is_needed and waited > _time_limit(run, peer):
             yield peer, reason
+
+
+def _time_limit(run: Run, peer: PeerId) -> float:
+    """Return the seconds for which a replica's current activity may keep the others waiting."""
+    group, timeout = run.replicas, run.spec.recovery_timeout
+    assert group.plan is not None
+    own, reports = group.progress[peer], group.progress.values()
+    # Nobody would repeat what only the main worker does, such as a validation. Holds have a bound.
+    if own.holding or (own.activity == "script" and peer == group.plan.main):
+        return math.inf
+    if own.activity == "computing" and own.longest:  # the first microbatch may be compiling
+        return max(timeout, STRAGGLER_FACTOR * max(one.longest for one in reports))
+    # A newcomer repeats code that may have been slow in the others too, such as an epoch's opening.
+    longest = max(max(one.longest, one.longest_in_script) for one in reports)
+    return max(PATIENCE * timeout, STRAGGLER_FACTOR * longest)

@@ -21,7 +21,7 @@ from paramserver.scheduler.machine.instructions import Instruction
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.state.serialization import dumps, loads
 
-VERSION = 2
+VERSION = 3
 """Format version of commands. Increase it when an existing event changes its meaning."""
 
 

@@ -37,6 +37,9 @@ WORKER_MESSAGES = {
     "straggling": "is straggling",
     "disabled": "was disabled",
     "enabled": "was enabled",
+    "rejected": "was not admitted",
+    "deferred": "waits to join at the start of the next epoch, if there is one",
+    "promoted": "starts as the main worker",
 }
 
 
@@ -145,7 +148,7 @@ class Journal:
         )
 
     def record_hint(self, message: str, now: float) -> None:
-        """Record why the run is slower than it could be."""
+        """Record why the run is slower than it could be, or lacks a main worker."""
         self.notices.append({**self.stamp(now), "kind": "hint", "message": message})
 
     def dump(self) -> list[JournalEvent]:

@@ -25,6 +25,8 @@ MAX_EVICTION_RECORDS = 1024
 """Number of evicted incarnations to remember; older ones have long since exited."""
 GRACEFUL_EXIT = "graceful shutdown"
 """The eviction reason recorded for a worker that left voluntarily."""
+NOT_ADMITTED = "not admitted: "
+"""The start of the eviction reason of a script's worker that has failed to join the others."""
 NO_CONTACT = "none has reached the run's scheduler"
 """The cause in the error of a run that never heard from a worker. The driver may know more."""
 
@@ -165,6 +167,9 @@ class Workers:
             del self.by_name[peer.name]
             if reason == GRACEFUL_EXIT:
                 self.journal.record_worker("left", peer.name, now)
+            elif reason.startswith(NOT_ADMITTED):
+                cause = reason.removeprefix(NOT_ADMITTED)
+                self.journal.record_worker("rejected", peer.name, now, cause)
             else:
                 self.journal.record_worker("evicted", peer.name, now, reason)
             if ban:

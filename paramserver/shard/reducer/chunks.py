@@ -239,12 +239,12 @@ class Reduction:
         chunk.members = set(live) if chunk.members is None else chunk.members.intersection(live)
 
     def record_label(self, ref: ChunkRef, rank: int, label: str) -> None:
-        """Remember which collective a worker has begun, for `main_label`."""
+        """Remember which collective a worker has begun, for `oldest_label`."""
         self._labels[ref.collective, rank] = ref.signature, label
 
-    def main_label(self, ref: ChunkRef, main: int) -> str | None:
-        """Return the label of rank ``main`` if it has begun another collective under this number."""
-        signature, label = self._labels.get((ref.collective, main), (ref.signature, ""))
+    def oldest_label(self, ref: ChunkRef, oldest: int) -> str | None:
+        """Return the label of rank ``oldest`` if it has begun another collective under this number."""
+        signature, label = self._labels.get((ref.collective, oldest), (ref.signature, ""))
         return label if signature != ref.signature else None
 
     def settle(self, ref: ChunkRef, chunk: ReducedChunk) -> None:

@@ -78,12 +78,12 @@ class ChunkTotal:
         size: The total's bytes, which are 0 if no part had a body; None if the worker must ask again.
             The total is the reply's body if the request has ``room`` for exactly this size.
         inline: Otherwise the total, unless it exceeds `MAX_INLINE_BYTES`.
-        main_label: If set, the main worker has begun a different collective, with this label.
+        oldest_label: If set, the oldest worker has begun a different collective, with this label.
     """
 
     size: Annotated[int, Field(ge=0, le=MAX_GATHERED_BYTES)] | None
     inline: bytes = b""
-    main_label: str | None = None
+    oldest_label: str | None = None
 
 
 @message(91)
@@ -92,7 +92,7 @@ class AwaitTotal(RequestMessage[ChunkTotal]):
 
     Attributes:
         rank: The worker.
-        live: The ranks that it does not know to be evicted, in order. The first is the main worker.
+        live: The ranks that it does not know to be evicted, in order. The first is the oldest worker.
         room: The bytes of the buffer for the reply's body.
         label: In chunk 0, a description of the collective for error messages.
     """

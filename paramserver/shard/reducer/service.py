@@ -153,7 +153,7 @@ class Reducer:
 
         def has_reply() -> bool:
             self._reduction(request)
-            return chunk.is_ready or reduction.main_label(ref, message.live[0]) is not None
+            return chunk.is_ready or reduction.oldest_label(ref, message.live[0]) is not None
 
         await self._changes.until(has_reply, self._wait, str(ref.number))
         return _reply(message, reduction, chunk)
@@ -209,7 +209,9 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
     if chunk is None or (chunk.members is not None and message.rank not in chunk.members):
         raise Evicted("this worker was evicted, and the others have continued without it")
     if chunk.total is None or not chunk.is_ready:
-        return Response(ChunkTotal(None, b"", reduction.main_label(message.chunk, message.live[0])))
+        return Response(
+            ChunkTotal(None, b"", reduction.oldest_label(message.chunk, message.live[0]))
+        )
     if (values := chunk.total.values) is None:
         return Response(ChunkTotal(0))
     if message.chunk.codec and values.dtype == np.float32:  # only the first reply encodes it

@@ -23,7 +23,7 @@ async def drive(
         result: Updated as the run progresses.
         on_driver: Called with the driver of each attempt before it starts.
         restarts: Maximum number of additional attempts. A script needs one whenever its only worker
-            dies, so its attempts that have committed a checkpoint do not count.
+            dies, so only its attempts since the last one that has committed a checkpoint count.
 
     Returns:
         ``result``.
@@ -35,6 +35,7 @@ async def drive(
         ParamserverError: See `Driver.run`.
     """
     loop = asyncio.get_running_loop()
+    limit = restarts
     while True:
         on_driver(driver)
         log = driver.plan.log
@@ -42,8 +43,9 @@ async def drive(
         try:
             return await driver.run(result)
         except SlicesLost as error:
-            restarts += bool(restarts and driver.plan.script and log and log.newest != newest)
-            if driver.stopping or result.restarts >= restarts:
+            if restarts and driver.plan.script and log and log.newest != newest:
+                limit = result.restarts + 1 + restarts
+            if driver.stopping or result.restarts >= limit:
                 raise SlicesLost(f"{error}; {_advice(driver)}") from error
             lost = str(error)
         except BadCheckpoint as error:
@@ -59,7 +61,7 @@ async def drive(
         action = (
             f"resuming from {resume.checkpoint.directory}" if resume else "starting from scratch"
         )
-        echo(f"{lost}; {action} (restart {result.restarts}/{restarts})")
+        echo(f"{lost}; {action} (restart {result.restarts}/{limit})")
         driver = driver.next_attempt(resume)
 
 

@@ -4,6 +4,7 @@
 - `role` joins a run from a peer. Start reading there.
 - `replica` adopts plans and saves the script's state at its boundaries.
 - `session` follows the scheduler's plans and reports to it, and owns the replica's tasks.
+- `standing` decides what becomes of a worker that fails after it has joined.
 - `layout` divides a collective into chunks, and its parts among the workers.
 - `collective` sends one collective's arrays to the shards, and receives their totals.
 

@@ -126,7 +126,7 @@ class Collective:
         """Return the next subtree of parts that this worker must compute, or the result.
 
         Raises:
-            UserError: The main worker has begun a different collective, or the parts are too large.
+            UserError: The oldest worker has begun a different collective, or the parts are too large.
             ParamserverError: See `ScriptReplica`.
         """
         session, layout = self._session, self._layout
@@ -270,14 +270,14 @@ class Collective:
                     reply = await self._request(message, message.chunk, body, into)
                 except UserError as error:
                     return session.fail(error)
-                if reply.main_label is not None and not chunk:
-                    main = self._plan.members[self._live[0]].name
+                if reply.oldest_label is not None and not chunk:
+                    oldest = self._plan.members[self._live[0]].name
                     mismatch = UserError(
                         f"the workers' scripts have diverged: {session.me.name} is at {label}, but "
-                        f"{main} is at {reply.main_label}: every worker must take the same path"
+                        f"{oldest} is at {reply.oldest_label}: every worker must take the same path"
                     )
-                    return session.fail(mismatch)
-                if reply.main_label is not None:  # chunk 0 reports it
+                    return session.fail(mismatch, differs=True)
+                if reply.oldest_label is not None:  # chunk 0 reports it
                     return None
                 if reply.size is None:
                     continue

@@ -19,7 +19,7 @@ class Total(NamedTuple):
             the arrays, and may read them only until it begins the next collective. In a worker that is
             alone, they are the arrays that it has sent.
         parts: The bytes of each part, in order.
-        workers: The note of each worker that took part, by name, with the main worker first.
+        workers: The note of each worker that took part, by name, with the oldest worker first.
     """
 
     arrays: Sequence[Floats | None]
@@ -47,7 +47,7 @@ class StepSummary(NamedTuple):
 
 
 class SavedState(NamedTuple):
-    """A file with the script's state, which the main worker has written at a boundary.
+    """A file with the script's state, which the plan's source has written at a boundary.
 
     Attributes:
         file: The file. The store owns it from now on.

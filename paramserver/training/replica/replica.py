@@ -14,7 +14,7 @@ import numpy as np
 from paramserver.base import Floats, PeerId, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
-from paramserver.scheduler.messages import Outcome, ReplicaPlan, ScriptRecord
+from paramserver.scheduler.messages import Outcome, Place, ReplicaPlan, ScriptRecord
 from paramserver.shard.reducer.messages import MAX_PARTS
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
 from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
@@ -36,6 +36,7 @@ class _Purpose(NamedTuple):
     admitting: ReplicaPlan | None = None
     checkpoint: bool = True
     outcome: Outcome | None = None
+    place: Place = "step"
 
 
 class ScriptReplica:
@@ -70,6 +71,8 @@ class ScriptReplica:
         self._publishing: asyncio.Task[None] | None = None
         self._checkpoint, self._retry_at = 0, 0.0  # the last requested checkpoint that was saved
         session.generation, session.step = plan.generation, session.state.steps
+        session.source = plan.source
+        self._declined = 0  # the generation of the last plan whose request to restart was declined
         session.observe()
         self._was_main = session.is_main  # at the last boundary
         session.changes.subscribe(self._follow)
@@ -79,8 +82,14 @@ class ScriptReplica:
 
     @property
     def is_main(self) -> bool:
-        """True in one worker. The value changes only while the script awaits a coroutine."""
+        """True in at most one worker. The value changes only while the script awaits a coroutine."""
         return self._session.acts_as_main
+
+    @property
+    def speaks(self) -> bool:
+        """True if the user is to see this worker's output: the main worker's, or else the oldest's."""
+        session = self._session
+        return self.is_main or (session.is_oldest and session.latest.main not in self._plan.members)
 
     @property
     def me(self) -> PeerId:
@@ -114,40 +123,141 @@ class ScriptReplica:
         rank, live = self._plan.members.index(self._session.me), self._session.live(self._plan)
         return parts_of(rank, self._shares(parts), live, parts)
 
-    async def boundary(self, *, checkpoint: bool = False) -> bool:
+    def confirm(self) -> None:
+        """Report that this worker has taken a step, and agrees with the older workers."""
+        if not self._session.standing.is_confirmed:
+            self._session.standing.confirm()
+            self._session.report_soon()
+
+    def require_main_setup(self) -> None:
+        """Report that the script has just read `is_main` in its set-up."""
+        standing = self._session.standing
+        if not (self.is_main or standing.skipped_setup):
+            standing.skipped_setup = True
+            self._session.report_soon()
+
+    async def withdraw(self, reason: str, *, differs: bool) -> None:
+        """Leave the run at once after the script has failed, if that may be due to joining.
+
+        `Standing.rejection` then says what becomes of this worker.
+
+        Args:
+            reason: The script's error.
+            differs: True if that error is a difference from the older workers.
+        """
+        if self._session.judge_failure(differs=differs) is not None:
+            self._session.fail(UserError(reason), differs=differs)
+            await self.ended()
+
+    async def boundary(self, *, checkpoint: bool = False, place: Place = "step") -> bool:
         """Pass a place at which the script's state is complete. ``checkpoint`` asks for one now.
+
+        The start of an epoch only admits workers: it has no checkpoint, stop or departure.
 
         Returns:
             True if the caller must now write the state to a new file, and pass that to `saved`.
         """
         session = self._session
         await session.until(lambda: not self._is_stopping)
+        outcome = await self._settle_plan(place)
         session.observe()
         self._was_main = session.is_main
-        if self._leaving and not session.is_main:
-            await self._say_goodbye("left")
-        outcome: Outcome | None = "stopped" if session.state.stop else None
-        if session.is_main and (outcome := outcome or ("left" if self._leaving else None)):
+        if outcome is not None:
+            if not session.is_source:
+                await self._say_goodbye(outcome)
             return await self._ask_to_save(_Purpose(outcome=outcome))
         admitting = self._adopt()
         is_busy = self._publishing is not None or session.clock() < self._retry_at
         is_due = session.state.checkpoint > self._checkpoint and not is_busy
-        if not session.is_main or not (admitting or checkpoint or is_due):
+        checkpoint = (checkpoint or is_due) and place != "epoch_start"
+        if not session.is_source or not (admitting or checkpoint):
             return False
-        return await self._ask_to_save(_Purpose(admitting, checkpoint or is_due))
+        return await self._ask_to_save(_Purpose(admitting, checkpoint, place=place))
+
+    async def _settle_plan(self, place: Place) -> Outcome | None:
+        """Wait until the agreed plan may be adopted here, or return how this worker must end here.
+
+        Each wait ends with an empty collective, in which the workers agree on a newer plan. Whether
+        they wait depends only on the agreed plan, so they all make the same number of collectives.
+        """
+        # The code after a loop needs a main worker, so the workers make sure that it is still there.
+        must_meet = place == "loop_end"
+        has_flushed = False
+        while (outcome := self._departure(place)) is None:
+            plan = self._agreed_plan()
+            if place in plan.holds:
+                if (outcome := await self._hold(place)) is not None:
+                    break
+            elif plan.source not in (self._plan.source, plan.members[0]) and not has_flushed:
+                await self._flush_as_source()
+                has_flushed = True
+            elif not must_meet:
+                break
+            await self._meet(f"the boundary {place!r}")
+            must_meet = False
+        return outcome
+
+    def _departure(self, place: Place) -> Outcome | None:
+        """Return how this worker must end at this boundary, or None if it goes on."""
+        session, latest = self._session, self._session.latest
+        if place == "epoch_start":
+            return None
+        if session.state.stop and session.is_source:
+            return "stopped"
+        if self._leaving:
+            return "left"
+        if latest.restarting == session.me and latest.generation > self._declined:
+            if (obstacle := session.standing.find_restart_obstacle()) is None:
+                return "restarting"
+            self._declined = latest.generation
+            session.report_soon(restart_obstacle=obstacle)
+        return None
+
+    async def _hold(self, place: Place) -> Outcome | None:
+        """Wait until the scheduler lifts its hold, which it bounds; then return the `_departure`."""
+        session = self._session
+        session.holding = place
+        session.set_activity("waiting")
+        session.report_soon()
+        await session.until(lambda: place not in session.latest.holds or self._departure(place))
+        session.holding = None
+        session.set_activity("script")
+        session.report_soon()
+        return self._departure(place)
+
+    async def _flush_as_source(self) -> None:
+        """Finish this worker's uploads and reports, which the next source must not overtake."""
+        await self._session.until(lambda: self._publishing is None)
+        if self._session.is_source:
+            await self._session.flush()
+
+    async def _meet(self, label: str, note: bytes = b"") -> Total:
+        """Make a collective without arrays."""
+        collective = self.begin(label, 1, (), note)
+        while not isinstance(total := await collective.next(), Total):
+            collective.finish([b""], 0)
+        return total
+
+    def _agreed_plan(self) -> ReplicaPlan:
+        """Return the newest plan that all live workers are known to have."""
+        if len(self._session.live(self._plan)) == 1:
+            return self._session.latest
+        if (
+            self._current is not None
+            and self._current.offered.generation > self._offered.generation
+        ):
+            return self._current.offered
+        return self._offered
 
     def _adopt(self) -> ReplicaPlan | None:
         """Adopt the plan that the workers have agreed on, and return it if it has new members."""
         session, old = self._session, self._plan
-        plan = self._offered
-        if self._current is not None and self._current.offered.generation > plan.generation:
-            plan = self._current.offered
-        if len(session.live(old)) == 1:
-            plan = session.latest
+        plan = self._agreed_plan()
         if plan.generation == old.generation:
             return None
         self._plan = self._offered = plan
         self._count, session.generation = 0, plan.generation
+        session.source = plan.source
         session.report_soon()
         joins = any(plan.members[rank] not in old.members for rank in session.live(plan))
         return plan if joins else None
@@ -166,7 +276,7 @@ class ScriptReplica:
         await session.until(
             lambda: (
                 session.state.stop
-                and session.is_main
+                and session.is_source
                 and self._checkpoint_step == session.step
                 and self._publishing is None
                 and session.seconds_in_script > STOP_PATIENCE
@@ -181,12 +291,15 @@ class ScriptReplica:
         The caller then calls `saved`, which raises. In all other workers, this method raises.
         """
         session = self._session
-        collective = self.begin(END_LABEL, 1, (), b"main" if self._was_main else b"")
-        while not isinstance(result := await collective.next(), Total):
-            collective.finish([b""], 0)
-        await session.until(lambda: session.is_main or self._leaving)
+        await self._flush_as_source()
+        result = await self._meet(END_LABEL, b"main" if self._was_main else b"")
+        # A worker that has joined after the last step has computed nothing that could differ. If it is
+        # the main worker, only its state has the effects of the script's end.
+        self.confirm()
+        session.source = self._plan.main
+        await session.until(lambda: session.is_source or self._leaving)
         session.observe()
-        if not session.is_main:
+        if not session.is_source:
             await self._say_goodbye("left")
         # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
         is_complete = any(result.workers.values())
@@ -194,7 +307,11 @@ class ScriptReplica:
 
     async def roll_back(self, reason: str) -> None:
         """End the attempt, so that the run returns to its last checkpoint. This always raises."""
-        await self._say_goodbye("lost")
+        await self._flush_as_source()
+        await self._meet("the return to the last checkpoint")
+        error = TryAgain(reason)
+        await self._session.say_goodbye(error, "lost")
+        raise error
 
     async def saved(self, file: Path) -> None:
         """Publish the state that `boundary` or `end` has asked for.
@@ -228,7 +345,7 @@ class ScriptReplica:
             self._checkpoint, self._retry_at = 0, session.clock() + self.spec.timeout
             session.report_soon(unpublished=purpose.admitting is not None)
         else:
-            session.report_soon(published=purpose.admitting)
+            session.report_soon(published=purpose.admitting, published_at=purpose.place)
             if purpose.checkpoint and purpose.outcome is None:
                 self._checkpoint_step = state.step
         await session.flush()
@@ -241,7 +358,9 @@ class ScriptReplica:
         if outcome == "left":
             reason = RunEnded(f"{session.me.name} has left run {name}", status=outcome)
         elif outcome == "lost":
-            reason = TryAgain(f"run {name} restarts to run the end of its script")
+            reason = TryAgain("the main worker was lost before it had run the end of the script")
+        elif outcome == "restarting":
+            reason = TryAgain(f"run {name} needs a main worker that has run the script's set-up")
         await session.say_goodbye(reason, outcome)
         raise reason
 

@@ -17,6 +17,7 @@ from paramserver.training.context import PeerContext, wait_for_primaries
 from paramserver.training.replica.interface import StateStore
 from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.replica.session import Session
+from paramserver.training.replica.standing import Standing
 from paramserver.training.worker.reporter import Reporter
 
 log = logging.getLogger(__name__)
@@ -28,6 +29,7 @@ class ScriptRole:
     Attributes:
         device: The display name of the script's device. Set it before `join`.
         kind: Identifies the devices that compute bit-identical results. Set it before `join` too.
+        standing: What this process knows about its admission.
     """
 
     name = "worker"
@@ -35,6 +37,7 @@ class ScriptRole:
     def __init__(self, run: str) -> None:
         self.scope = WorkerScope(SCRIPT_TASK, run)
         self.device = self.kind = ""
+        self.standing = Standing()
         self._peer: PeerContext | None = None
         self._session: Session | None = None
         self._replica: ScriptReplica | None = None
@@ -85,6 +88,7 @@ class ScriptRole:
 
         Raises:
             RunEnded: The run has ended, or `leave` was called.
+            TryAgain: The worker must join again, but its script has skipped the main worker's set-up.
         """
         while not await self._changes.until(lambda: self._peer is not None, POLL_INTERVAL):
             pass
@@ -94,11 +98,13 @@ class ScriptRole:
         self._changes.notify()
         while True:
             spec = await self._next_attempt(peer)
-            session = self._session = Session(peer, spec, me, self.device, self.kind)
+            session = self._session = Session(peer, spec, me, self.device, self.kind, self.standing)
             try:
                 self._replica = await _start(session, store(spec))
                 return self._replica
             except TryAgain as error:
+                if self.standing.skipped_setup:  # the run may need this worker as its main worker
+                    raise
                 log.info("joining run %s again: %s", spec.name, error)
             await session.close()
             await backoff.sleep()
@@ -139,6 +145,7 @@ async def _start(session: Session, store: StateStore) -> ScriptReplica:
     await session.until(lambda: session.state.start)
     plan = session.state.start
     assert plan is not None
+    session.standing.joined_at = session.state.place
     start: list[Path | None] = []
 
     async def fetch() -> None:

@@ -28,12 +28,15 @@ from paramserver.scheduler.messages import (
     Activity,
     AwaitPlan,
     Outcome,
+    Place,
     PlanState,
+    Rejection,
     ReplicaPlan,
     ReplicaProgress,
     ScriptRecord,
 )
 from paramserver.training.context import PeerContext
+from paramserver.training.replica.standing import Standing
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.speed import SpeedMeter
 
@@ -48,7 +51,7 @@ MAX_METRIC = 1e200
 class Session:
     """One incarnation of a script's worker, with the tasks that it runs until it ends.
 
-    All workers keep the same records of the script's progress, but only the main worker sends them. Its
+    All workers keep the same records of the script's progress, but only the source sends them. Its
     successor sends those that the scheduler has not confirmed, and the scheduler skips duplicates.
 
     Attributes:
@@ -57,6 +60,9 @@ class Session:
         latest: The newest plan that this worker has heard of.
         error: Why the session has ended.
         acts_as_main: `is_main` as the script sees it; see `observe`.
+        standing: What this process knows about its admission.
+        source: The source on which the workers have agreed; see `is_source`.
+        holding: The place at which this worker waits for a new plan, if it does.
         generation: The generation of the plan that this worker has adopted.
         collective: The number of the last collective that it has begun.
         step: The steps that its script has taken.
@@ -66,7 +72,13 @@ class Session:
     """
 
     def __init__(
-        self, peer: PeerContext, spec: RunSpec, me: PeerId, device: str, kind: str
+        self,
+        peer: PeerContext,
+        spec: RunSpec,
+        me: PeerId,
+        device: str,
+        kind: str,
+        standing: Standing,
     ) -> None:
         self.peer, self.spec, self.me = peer, spec, me
         self.changes, self.clock, self.meter = Notifier(), precise_clock(), SpeedMeter()
@@ -74,6 +86,9 @@ class Session:
         self.latest = ReplicaPlan(0, [], [])
         self.error: ParamserverError | None = None
         self.acts_as_main = False
+        self.standing = standing
+        self.source: PeerId | None = None
+        self.holding: Place | None = None
         self.generation = self.collective = self.step = 0
         self.failing: dict[object, tuple[float, str]] = {}
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
@@ -83,6 +98,7 @@ class Session:
         self._reporter = Reporter(spec, me, device, kind, data, peer.pool, address, host)
         self._activity: Activity = "script"
         self._since, self._longest = self.clock(), 0.0
+        self._longest_in_script = 0.0
         self._examples, self._step_examples, self._step_seconds = 0, 0, 0.0
         self._requested = self._flushed = 0
         self._wakeup = Notifier()
@@ -145,8 +161,25 @@ class Session:
 
     @property
     def is_main(self) -> bool:
+        """True if the latest plan makes this worker the main worker, and it can act as that.
+
+        The scheduler may promote a worker before it hears that this worker has skipped the set-up.
+        """
+        return self.latest.main == self.me and not self.standing.skipped_setup
+
+    @property
+    def is_oldest(self) -> bool:
         """True if this worker is the first member of the latest plan."""
         return self.latest.members[:1] == [self.me]
+
+    @property
+    def is_source(self) -> bool:
+        """True if this worker saves the state and reports the progress.
+
+        Workers hear of a plan at different times, so the role passes between two live workers only
+        where they adopt a plan. If the source is evicted, the oldest member stands in at once.
+        """
+        return self.source == self.me if self.source in self.latest.members else self.is_oldest
 
     def observe(self) -> None:
         """Let the script see whether this worker is the main worker now."""
@@ -206,6 +239,8 @@ class Session:
             self._longest = max(self._longest, seconds)
             self._step_seconds += seconds if examples else 0.0
             self._step_examples += examples
+        elif before == "script":
+            self._longest_in_script = max(self._longest_in_script, seconds)
         elif before == "waiting":
             if self._step_examples and activity == "script":
                 self.meter.record_transfer(seconds, now)
@@ -249,28 +284,36 @@ class Session:
         request = self.report_soon()
         await self.until(lambda: self._flushed >= request)
 
-    async def say_goodbye(
-        self, reason: ParamserverError, outcome: Outcome | None = None, error: str | None = None
-    ) -> None:
-        """Report the ``outcome`` of this worker's part, or its script's ``error``; then end."""
-        if outcome in (None, "left"):  # the scheduler responds by evicting this worker
+    async def say_goodbye(self, reason: ParamserverError, outcome: Outcome | None) -> None:
+        """Report the ``outcome`` of this worker's part, or with None a fatal error; then end."""
+        if outcome not in ("done", "stopped", "lost"):  # the scheduler responds with an eviction
             self._goodbye = reason
         await self.flush()
-        if error is not None:
-            error = " ".join(error.split()).encode(errors="replace").decode()[:MAX_ERROR_CHARS]
-        self._reporter.pending.fatal_error = error
-        self.news["outcome"] = outcome
+        text = " ".join(str(reason).split()).encode(errors="replace").decode()[:MAX_ERROR_CHARS]
+        if outcome is None:
+            self._reporter.pending.fatal_error = text
+        else:
+            self.news.update(outcome=outcome, reason=text)
         await self.flush()
         self.end(reason)
 
-    def fail(self, error: ParamserverError) -> None:
-        """Tell the scheduler that this worker cannot continue, and then end with ``error``."""
-        if self._goodbye is None:
+    def judge_failure(self, *, differs: bool) -> Rejection | None:
+        """Return what becomes of this worker after a failure; None if that is not due to joining."""
+        if self.generation and not self.is_oldest:
+            self.standing.record_failure(differs=differs)
+        return self.standing.rejection
+
+    def fail(self, error: ParamserverError, *, differs: bool = False) -> None:
+        """Tell the scheduler that this worker cannot continue, and then end with ``error``.
+
+        ``differs`` says that the error is a difference from the older workers.
+        """
+        if self._goodbye is None and self.error is None:
             self._goodbye = error
-            self.spawn(self.say_goodbye(error, error=str(error)))
+            self.spawn(self.say_goodbye(error, self.judge_failure(differs=differs)))
 
     def _has_records(self) -> bool:
-        return self.is_main and bool(self.records)
+        return bool(self.records) and self.is_source
 
     async def _report(self) -> None:
         """Report until cancelled. The reports also serve as heartbeats."""
@@ -295,7 +338,7 @@ class Session:
 
     def _progress(self) -> ReplicaProgress:
         now, news, self.news = self.clock(), self.news, {}
-        count = min(len(self.records), MAX_RECORDS) if self.is_main else 0
+        count = min(len(self.records), MAX_RECORDS) if self.is_source else 0
         since, self._reporter.pending.transient_error = min(
             self.failing.values(), default=(now, None)
         )
@@ -313,6 +356,11 @@ class Session:
             near_driver=driver.address.rpartition(":")[0] == host if driver else False,
             speed=self.meter.pop_speed(),
             records=[self.records.popleft() for _ in range(count)],
+            longest_in_script=self._longest_in_script,
+            confirmed=self.standing.is_confirmed,
+            failed_at=self.standing.failed_at,
+            holding=self.holding,
+            skipped_setup=self.standing.skipped_setup,
             **news,
         )
 

@@ -5,6 +5,9 @@ total is known exactly. Large and small floats reveal the order of the additions
 time that a part is computed, like dropout with an unseeded generator; the replicas add its total to
 their state, and compare that state in the next collective. In some runs, each step also has a
 compressed collective, whose total they compare in the same way.
+
+Some newcomers start with wrong weights, which they notice before their first step. If such a worker
+ever became the source of a state, the final weights would show it.
 """
 
 from __future__ import annotations
@@ -33,7 +36,9 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.errors import RunEnded, TryAgain, Unreachable, UserError
 from paramserver.peer.peer import Peer
+from paramserver.scheduler.messages import Place
 from paramserver.scheduler.run_document import RunDocument
+from paramserver.scheduler.state.workers import NOT_ADMITTED
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
@@ -45,7 +50,7 @@ from paramserver.training.result import Result
 from paramserver_kernels.codec import CodecName
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.faults import KINDS, TERMINATE, Fault, inject
-from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
+from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT
 from tests.harness.simulation.trace import Trace
@@ -55,6 +60,8 @@ EXAMPLES, STEPS_PER_EPOCH = 12, 4
 RUN_TIMEOUT = 200.0
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
 CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
+MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
+ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
 LIMITS = (
     ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
@@ -73,6 +80,11 @@ class ScriptScenario:
         steps: The script's steps.
         interrupts: The step in which a shard dies when only some replicas have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
+        spoiled: The places at which a joining worker gets wrong weights.
+        main_setup: True if the script asks in its set-up whether it is the main worker.
+        kills_main_in: The step in which the main worker dies.
+        replaced_after: The seconds after which that worker is replaced.
+        rolls_back_in: The step in which the workers return to the last checkpoint, once.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -90,6 +102,11 @@ class ScriptScenario:
     kills_last_main: bool = False
     limits: tuple[tuple[str, int], ...] = LIMITS
     hosts: tuple[str, ...] = ()
+    spoiled: tuple[Place, ...] = ()
+    main_setup: bool = False
+    kills_main_in: int | None = None
+    replaced_after: float = 0.5
+    rolls_back_in: int | None = None
 
     @classmethod
     def generate(cls, seed: int) -> ScriptScenario:
@@ -126,7 +143,7 @@ class ScriptScenario:
             timeout=timeout,
         )
         interrupts = rng.randrange(1, steps) if rng.random() < 0.25 else None
-        return cls(
+        scenario = cls(
             tuple(members),
             spec,
             steps,
@@ -142,6 +159,21 @@ class ScriptScenario:
             rng.random() < 0.05,
             LIMITS if interrupts is None else LIMITS[:-2],
         )
+        return scenario._with_newcomers(rng) if rng.random() < 0.5 else scenario
+
+    def _with_newcomers(self, rng: Random) -> ScriptScenario:
+        """Add failed admissions, successors and rollbacks, in a run that lasts long enough for them."""
+        steps = 3 * STEPS_PER_EPOCH
+        return replace(
+            self,
+            steps=steps,
+            work=max(self.work, rng.choice((0.05, 0.2))),
+            spoiled=rng.choice(((), ("step",), MID_EPOCH, ALWAYS)),
+            main_setup=rng.random() < 0.6,
+            kills_main_in=rng.choice((None, 1, 2, rng.randrange(steps))),
+            replaced_after=rng.choice((0.1, 0.1, 0.5, 8.0)),
+            rolls_back_in=rng.randrange(steps) if rng.random() < 0.2 else None,
+        )
 
     def __str__(self) -> str:
         roles = "".join({(1, 1): "b", (1, 0): "s", (0, 1): "w"}[member] for member in self.members)
@@ -149,7 +181,9 @@ class ScriptScenario:
             f"script {roles}, {self.steps} steps of {self.spec.table.microbatches} microbatches, "
             f"timeout {self.spec.timeout}, work {self.work}, {self.replicas} replicas, slow "
             f"{self.slow}, lossy {self.lossy}, stops after {self.stops_after}, interrupts "
-            f"{self.interrupts}, joins {self.joins}: {'; '.join(map(str, self.faults))}"
+            f"{self.interrupts}, joins {self.joins}, spoiled {self.spoiled}, main set-up "
+            f"{self.main_setup}, kills main in {self.kills_main_in}, rolls back in "
+            f"{self.rolls_back_in}: {'; '.join(map(str, self.faults))}"
         )
 
 
@@ -168,11 +202,12 @@ def script_spec(microbatches: int, codec: CodecName | None = None, **settings: o
 
 @dataclass(slots=True)
 class State:
-    """A script's state: a hash of all exact totals, and one of all noise."""
+    """A script's state: a hash of all exact totals, one of all noise, and its last boundary."""
 
     step: int = 0
     weights: int = 0
     noise: int = 0
+    place: Place = "prepare"
 
 
 def sizes_of(seed: int, step: int) -> Iterator[tuple[int, int, int, int, int]]:
@@ -230,6 +265,8 @@ class Store:
         if state.generation is not None:
             run.published[self._attempt, state.generation] = state.file
         if state.checkpoint:
+            if json.loads(state.file.read_text())["place"] == "epoch_start":
+                run.loop.violations.append("a checkpoint was saved at the start of an epoch")
             context = run.cluster.host.process.context.copy()
             task = run.loop.create_task(
                 driver.commit_state(state.file, state.step, state.outcome), context=context
@@ -258,6 +295,7 @@ class ScriptRun:
         ends: How often the code has run that only the main worker runs at the script's end.
         errors: The `UserError` of each worker that has ended with one.
         expelled: The workers that a test expects to be evicted.
+        closed: The steps after which a main worker has run an epoch's closing code.
     """
 
     def __init__(
@@ -272,6 +310,10 @@ class ScriptRun:
         self.faults: list[asyncio.Task[None]] = []
         self.errors: dict[str, str] = {}
         self.expelled: set[str] = set()
+        self.closed: set[int] = set()
+        self._failed_at: dict[Process, Place | None] = {}  # what a restarted script inherits
+        self._kills_main_in, self._rolls_back_in = scenario.kills_main_in, scenario.rolls_back_in
+        self._rolled_back: int | None = None  # the attempt
         self.ends = self._files = 0
         self._kills_main = scenario.kills_last_main
         self._withheld: tuple[str, str] | None = None
@@ -321,8 +363,17 @@ class ScriptRun:
 
     async def work(self, role: ScriptRole) -> None:
         """Execute the script in a worker. Its process restarts after an error."""
+        process, standing = self.loop.running(), role.standing
+        standing.failed_at = self._failed_at.get(process)
         try:
             replica = await role.join(partial(Store, self))
+            if standing.joined_at in self.scenario.spoiled:
+                await self._fail_admission(replica)
+                self.events[f"newcomers {standing.rejection}"] += 1
+                if standing.rejection == "turned_away":  # much later, the user starts another
+                    standing.failed_at = None
+                    await asyncio.sleep(10.0)
+                raise TryAgain("not admitted")
             await self._script(replica)
         except RunEnded as end:
             if end.detail["status"] == "stopped":
@@ -331,31 +382,79 @@ class ScriptRun:
             if self.loop.running().name not in self.expelled:
                 self.loop.violations.append(f"a script has failed: {error}")
             self.errors[self.loop.running().name] = str(error)
+        finally:
+            self._failed_at[process] = standing.failed_at
 
-    async def _script(self, replica: ScriptReplica) -> None:
+    async def _fail_admission(self, replica: ScriptReplica) -> None:
+        """Start with wrong weights. Only a comparison with an older worker can reveal that."""
+        try:
+            await self._script(replica, is_spoiled=True)
+        except UserError as error:
+            await replica.withdraw(str(error), differs=True)
+
+    async def _check_admission(self, replica: ScriptReplica, state: State) -> None:
+        note = repr(state).encode()
+        collective = replica.begin(f"admission in step {state.step}", 1, (), note)
+        while not isinstance(total := await collective.next(), Total):
+            collective.finish([b""], 0)
+        if note != next(iter(total.workers.values())):
+            raise UserError("the weights differ")
+
+    async def _step(self, replica: ScriptReplica, state: State) -> None:
+        attempt = replica.spec.attempt
+        if state.step == self._rolls_back_in and self._rolled_back in (None, attempt):
+            self.events["rollbacks"] += self._rolled_back is None
+            self._rolled_back = attempt
+            await replica.roll_back("the simulation rolls back")
+        if state.step == self._kills_main_in and replica.is_main:
+            self._kills_main_in = None
+            self.crash(self.loop.running().name, seconds=self.scenario.replaced_after)
+        if self.scenario.spoiled:
+            await self._check_admission(replica, state)
+        if replica.spec.table.compression is not None:
+            await self._compressed(replica, state)
+        for sizes in sizes_of(self.scenario.spec.seed, state.step):
+            await self._collective(replica, state, sizes)
+        replica.report_step(StepSummary(state.step, EXAMPLES, {"loss": 1.0}, 0.1))
+        state.step += 1
+        replica.confirm()
+
+    async def _script(self, replica: ScriptReplica, *, is_spoiled: bool = False) -> None:
         state = State(**json.loads(replica.start.read_text())) if replica.start else State()
-        steps, has_passed_boundary = self.scenario.steps, replica.start is not None
+        steps = self.scenario.steps
+        if is_spoiled and state.step < steps:
+            state.weights ^= 1
 
         def save() -> Path:
             (file := self.new_file()).write_text(json.dumps(asdict(state)))
             return file
 
-        replica.report_length(steps, steps // STEPS_PER_EPOCH)
-        while True:
-            if not has_passed_boundary and await replica.boundary(checkpoint=state.step == steps):
+        async def pass_boundary(place: Place) -> None:
+            state.place = place
+            if await replica.boundary(checkpoint=state.step == steps, place=place):
                 await replica.saved(save())
-            has_passed_boundary = False
-            if state.step == steps:
-                break
-            if replica.spec.table.compression is not None:
-                await self._compressed(replica, state)
-            for sizes in sizes_of(self.scenario.spec.seed, state.step):
-                await self._collective(replica, state, sizes)
-            replica.report_step(StepSummary(state.step, EXAMPLES, {"loss": 1.0}, 0.1))
-            state.step += 1
-            if state.step % STEPS_PER_EPOCH == 0:
+
+        replica.report_length(steps, steps // STEPS_PER_EPOCH)
+        if replica.start is None:
+            await pass_boundary("prepare")
+        has_setup = replica.is_main or not self.scenario.main_setup
+        if self.scenario.main_setup:
+            replica.require_main_setup()
+            self.events["successors"] += replica.is_main and replica.members[0] != replica.me
+        while True:
+            if replica.is_main and not has_setup:
+                self.loop.violations.append(f"the main worker {replica.me} has skipped its set-up")
+            if state.place == "loop_end":
                 replica.report_metrics({"val f1": 0.5})
                 replica.report_epoch(state.step // STEPS_PER_EPOCH, {"loss": 1.0})
+                if replica.is_main:
+                    self.closed.add(state.step)
+            if state.step == steps:
+                break
+            if state.place in ("prepare", "loop_end"):
+                await pass_boundary("epoch_start")
+            await self._step(replica, state)
+            await pass_boundary("step" if state.step % STEPS_PER_EPOCH else "loop_end")
         if replica.is_main:
             if self._kills_main:
                 self._kills_main = False
@@ -524,5 +623,7 @@ def _check(run: ScriptRun, final: State) -> None:
     if counted != (steps, steps * EXAMPLES, steps // STEPS_PER_EPOCH, last):
         raise InvariantViolation(f"the scheduler has counted {counted}")
     is_quiet = not (run.faults or scenario.lossy) and scenario.stops_after is None
-    if is_quiet and (state["attempt"] > 1 or state["evicted"].keys() - run.expelled):
+    attempts = 1 if scenario.rolls_back_in is None else 2
+    evicted = {name for name, why in state["evicted"].items() if not why.startswith(NOT_ADMITTED)}
+    if is_quiet and (state["attempt"] != attempts or evicted - run.expelled):
         raise InvariantViolation(f"attempt {state['attempt']} has evicted {state['evicted']}")

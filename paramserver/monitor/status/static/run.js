@@ -170,6 +170,7 @@ function renderWorkers(run, status) {
   const working = entries(run.workers).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
     if (disabled.has(name)) state = "disabled";
+    else if (run.phase !== "finished" && list(run.deferred).includes(name)) state = "waiting for the next epoch";
     else if (Object.hasOwn(stragglers, name)) state = `straggling: ${text(stragglers[name])}`;
     else if (run.phase !== "finished" && worker.seconds_since_contact > UNRESPONSIVE_AFTER) state = `unresponsive for ${duration(worker.seconds_since_contact)}`;
     return { name, worker, state };

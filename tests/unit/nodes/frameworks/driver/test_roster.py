@@ -100,13 +100,13 @@ def test_an_exception_that_restarts_cannot_fix_fails_the_run(failures: str, fail
 def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     roster = training("a", "b")
     setup, first, second = Line("stdout", "x"), Line("stdout", "1", 40), Line("stdout", "2", 40, 1)
-    roster.record(report("a", main=True, lines=[setup, first], status="10%"), None, 0)
+    roster.record(report("a", speaks=True, lines=[setup, first], status="10%"), None, 0)
     roster.record(report("a", 2, lines=[setup]), None, 0)
     assert roster.status == ""
-    roster.record(report("b", main=True, lines=[first, second], status="20%"), None, 0)
+    roster.record(report("b", speaks=True, lines=[first, second], status="20%"), None, 0)
     assert (roster.messages, roster.status) == ([setup, first, second], "20%")
     roster.begin_attempt()
-    roster.record(report("a", 2, main=True, lines=[first]), None, 0)
+    roster.record(report("a", 2, speaks=True, lines=[first]), None, 0)
     assert roster.messages == [setup, first, second, first]
 
 
