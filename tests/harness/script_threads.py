@@ -58,7 +58,9 @@ class Threads:
 
         with (
             mock.patch("nodes.frameworks.loop.base.script_of", lambda one: local.script_of(one)),
-            mock.patch("nodes.frameworks.loop.script.current_group", lambda: local.group),
+            mock.patch(
+                "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
+            ),
             # A worker's group is not that of a script that was started with plain Python.
             mock.patch("nodes.frameworks.loop.script.LocalGroup", type("Alone", (LocalGroup,), {})),
             ThreadPoolExecutor(len(self.workers)) as pool,
@@ -80,12 +82,11 @@ class _Worker(LocalGroup):
     def __init__(self, threads: Threads, name: str) -> None:
         self._threads, self.name, self.members = threads, name, [name]
         self._number, self._places = 0, list[Place]()
+        self._oldest = "a"  # as of the last collective
 
     @property
     def is_main(self) -> bool:  # type: ignore[override]
-        return self._threads.live[0] == self.name and self.name == self._oldest
-
-    _oldest = "a"  # as of the last collective
+        return self.name == self._oldest
 
     def join(self, description: object) -> Path | None:
         return None if self.name == "a" else self._threads.directory / self.name
@@ -95,7 +96,8 @@ class _Worker(LocalGroup):
 
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         threads, collective = self._threads, self.begin("a boundary", 0, ())
-        assert isinstance(total := collective.next(), Total)
+        total = collective.next()
+        assert isinstance(total, Total)
         self._places.append(place)
         joiners = [k for k, v in threads.joins.items() if v == (place, self._places.count(place))]
         self.members = [*total.workers, *joiners]
@@ -147,6 +149,8 @@ class _Collective:
             return shared.total
         if (expected := shared.calls[live[0]][0]) != self._call:
             raise UserError(f"the workers' scripts have diverged: {self._call} and {expected}")
+        if len(live) == 1 and parts and not shared.parts:
+            return Span(0, parts)
         for part in range(parts):
             if part not in shared.parts and live[part % len(live)] == self._worker.name:
                 return Span(part, part + 1)
@@ -166,6 +170,7 @@ class _Collective:
             self._arrays[index] = array.copy()
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        self._shared.parts[self._part] = self._arrays, parts[0]
+        for offset, data in enumerate(parts):
+            self._shared.parts[self._part + offset] = {} if offset else self._arrays, data
         if self._arrays:
             self._threads.computed[self._worker.name].append(self._call[0])

@@ -122,6 +122,9 @@ class JaxRun(Run):
         )
         objects = [*objects, self._params, *models]
         super().__init__(JAX, objects, description, seed=seed, max_microbatch_size=limit)
+        if self._rounds:  # in DiLoCo, each worker has an optimizer of its own
+            trees = [k for k, v in self.state.items() if any(map(np.ndim, jax.tree.leaves(v)))]
+            self._script.main.private |= {f"run.state.{name}" for name in trees}
 
     def _parameters(self) -> dict[str, Any]:
         leaves = named_leaves(self._tree).items()

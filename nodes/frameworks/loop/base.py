@@ -19,12 +19,12 @@ from nodes.frameworks.data import (
     open_source,
 )
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import StepSummary, Total
+from nodes.frameworks.group import StepSummary
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.loop.workers import oldest
 from nodes.frameworks.state import (
     Framework,
-    decode,
     is_generator,
 )
 from paramserver.base import Span
@@ -199,7 +199,7 @@ class RunBase(ABC):
             raise UserError("iterate over a batch during its own step, not afterward or in advance")
         self._in_microbatches = True
 
-    def _end_microbatches(self, size: int, means: Mapping[str, float], total: Total) -> None:
+    def _end_microbatches(self, size: int, means: Mapping[str, float]) -> None:
         script, metrics = self._script, dict(means)
         self._in_microbatches = False
         self._passes += 1
@@ -210,8 +210,8 @@ class RunBase(ABC):
             self.log(**metrics)
         if not math.isfinite(means["loss"]):
             self._check_finite()
-        if len(set(total.workers.values())) > 1:
-            self._compare({k: decode(v, script.framework) for k, v in total.workers.items()})
+        # The main worker alone may have drawn random numbers before the loop.
+        script.seed((*script.iteration, self._passes))
 
     def _check_finite(self) -> None:
         for name in self._diverged():
@@ -220,13 +220,25 @@ class RunBase(ABC):
                 "learning rate, or pass weight= if a microbatch can have nothing to average"
             )
 
-    @abstractmethod
     def _note(self, examples: StepExamples | None) -> Any:
-        """Return what `_compare` needs from this worker. It includes the ``examples``, if given."""
+        """Return what `_compare` needs from this worker, if the step's ``examples`` are compared."""
+        return examples and (self._script.workers.joined_at, examples.probe(self._seed("probe")))
 
-    @abstractmethod
-    def _compare(self, notes: dict[str, Any]) -> None:
-        """Deal with a difference between the workers' results of `_note`."""
+    def _compare(self, notes: dict[str, Any]) -> bool:
+        """Return False if a worker has loaded other examples, and leaves; see `Workers.settle`."""
+        if not all(notes.values()):
+            return True
+        joined = {name: joined_at for name, (joined_at, _) in notes.items()}
+        first = oldest(joined)
+        others = [name for name, (_, probe) in notes.items() if not probe.matches(notes[first][1])]
+        for name in others:
+            reason = (
+                f"{name} and {first} have loaded different examples for step {self.step}: give all "
+                "workers the same files, draw from the global random generators, and call "
+                "run.barrier() first if the main worker alone has drawn from them"
+            )
+            self._script.workers.settle(joined, first, name, reason)
+        return not others
 
     # What a framework provides
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
+from nodes.frameworks.loop.admission import compare_if_due
 from nodes.frameworks.loop.base import RunBase
 from nodes.frameworks.loop.body import Body
 from nodes.frameworks.loop.checks import LoopChecks
@@ -28,6 +29,7 @@ from nodes.frameworks.loop.sums import (
     checked_weight,
     weighted_means,
 )
+from nodes.frameworks.loop.workers import next_work
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
@@ -118,6 +120,7 @@ class Batch:
         run, self._metrics = self._run, None
         run._begin_microbatches(self._step)
         yield from run._rehearse(self._body, place)
+        yield from compare_if_due(self._body, self._examples, place)
         # What earlier steps have shown about this loop. All workers know the same.
         known = run._phase["places"].setdefault(
             place, {"calls": 0, "unit": 1.0, "visits": [], "warned": []}
@@ -151,7 +154,7 @@ class Batch:
             known["unit"] = 2.0 ** max(round(math.log2(weight / examples)), 0)
         if known["calls"] >= 0:
             known["calls"] = max(known["calls"], *(record.calls for record in records))
-        run._end_microbatches(self.size, self._metrics, total)
+        run._end_microbatches(self.size, self._metrics)
         if rounds:
             self._metrics = rounds.end_microbatches(
                 place, self._examples, examples, self._metrics, probes=self._compares_content
@@ -182,6 +185,10 @@ class Batch:
                 note = encode(run._note(compared), script.framework)
                 collective = script.group.begin(label, parts, gradients.sizes, note, stream)
             total = yield from self._compute(collective, known, parts, own, gradients)
+            if len(set(total.workers.values())) > 1:
+                notes = {name: decode(one, script.framework) for name, one in total.workers.items()}
+                if not run._compare(notes):
+                    continue  # a worker with other data has left, and its gradient must not count
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)
             ]
@@ -227,7 +234,7 @@ class Batch:
         The collective's parts are the microbatches ``indices`` of the step's ``parts``.
         """
         run, framework = self._run, self._script.framework
-        while not isinstance(work := _next(collective), Total):
+        while not isinstance(work := next_work(collective), Total):
             pieces = [
                 run._pieces(self._step, self._spans[i], self.sizes)
                 for i in indices[work.start : work.stop]
@@ -259,7 +266,7 @@ class Batch:
         run, spans = self._run, self._run._spans(self.sizes)
         group = LocalGroup() if self._rounds else self._script.group
         collective = group.begin(f"the count of step {self._step}", len(spans), ())
-        while not isinstance(work := _next(collective), Total):
+        while not isinstance(work := next_work(collective), Total):
             pieces = [
                 run._pieces(self._step, span, self.sizes) for span in spans[work.start : work.stop]
             ]
@@ -294,16 +301,6 @@ def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     losses = float(done.means), float(done.sums)
     return (weight, *losses, metrics, done.calls, is_invalid, tree, done.output)
-
-
-def _next(collective: Collective) -> Span | Total:
-    try:
-        return collective.next()
-    except UserError as error:
-        raise UserError(
-            f"{error}. All workers must load the same data and take the same branches: use the global "
-            "random generators, and read only batch.loss and batch.metrics after the microbatches"
-        ) from None
 
 
 def _is_finite(total: Total) -> bool:

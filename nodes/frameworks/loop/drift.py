@@ -10,11 +10,12 @@ from __future__ import annotations
 import itertools
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import xxhash
 
+from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.workers import Workers
 from nodes.frameworks.state import ScriptState, suspects
 
@@ -22,9 +23,6 @@ log = logging.getLogger(__name__)
 
 CHECK_EVERY = 100
 """The workers are compared after steps 1, 2, 4, ..., 64, and then after this many steps."""
-TIME_SHARE = 0.01
-FREE_SECONDS = 0.5
-"""A check is skipped if the earlier ones took longer than this plus `TIME_SHARE` of the run's time."""
 
 
 def is_due(steps: int) -> bool:
@@ -48,17 +46,14 @@ class Drift:
     Args:
         state: The script's state.
         workers: The other workers.
-        clock: Returns the time in seconds.
+        budget: Limits the time for the comparisons.
     """
 
-    def __init__(
-        self, state: ScriptState, workers: Workers, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._state, self._workers, self._clock = state, workers, clock
-        self._started, self._spent = clock(), 0.0
+    def __init__(self, state: ScriptState, workers: Workers, budget: Budget) -> None:
+        self._state, self._workers, self._budget = state, workers, budget
         self._was_compared = self._was_mixed = self._has_told = False
 
-    def check(self, kind: str, steps: int, *, always: bool = False) -> bool:
+    def check(self, kind: str, steps: int, *, always: bool = False) -> None:
         """Compare the workers after ``steps`` steps. All of them must call this method at one place.
 
         Args:
@@ -66,21 +61,18 @@ class Drift:
             steps: The number of finished steps.
             always: Compare even if the checks have used up their share of the time.
 
-        Returns:
-            False if the comparison was skipped.
-
         Raises:
             UserError: Two workers of one kind differ; see `Workers.settle`.
         """
         workers, label = self._workers, f"the comparison of the workers after {steps} steps"
-        has_time = self._spent <= FREE_SECONDS + TIME_SHARE * (self._clock() - self._started)
+        has_time = self._budget.allows("drift")
         own = _Note(
             always or has_time, workers.joined_at, kind, self._was_mixed, self._was_compared
         )
         notes: dict[str, _Note] = workers.exchange(label, own)
         if len(notes) == 1 or not all(note.has_time for note in notes.values()):
-            return False
-        started, checksums = self._clock(), self._state.checksums()
+            return
+        started, checksums = time.monotonic(), self._state.checksums()
         digest = xxhash.xxh3_64_intdigest(repr(sorted(checksums.items())).encode())
         is_mixed = len({note.kind for note in notes.values()}) > 1
         if len(set(workers.exchange(label, digest).values())) > 1:
@@ -94,8 +86,7 @@ class Drift:
             if names := _differing(*remaining):
                 self._resynchronize(label, names)
         self._was_compared, self._was_mixed = True, is_mixed
-        self._spent += self._clock() - started
-        return True
+        self._budget.spend("drift", time.monotonic() - started)
 
     def _settle(
         self,
@@ -123,7 +114,7 @@ class Drift:
                 + suspects.advice(variables.get(older, {}), variables.get(younger, {}))
             )
             self._workers.settle(joined, older, younger, reason)
-            self._workers.warn_of_earlier_steps(joined, younger)
+            self._workers.warn_of_earlier_steps(younger, joined[younger])
             del checksums[younger]
         return list(checksums.values())
 

@@ -15,7 +15,6 @@ from nodes.frameworks.data import (
     AccumulatingSource,
     BatchSource,
     Part,
-    StepExamples,
     length_of,
     split_batch,
 )
@@ -27,7 +26,6 @@ from nodes.frameworks.loop.drift import is_due
 from nodes.frameworks.loop.rounds import LocalRounds
 from nodes.frameworks.loop.script import END, Loop, Script
 from nodes.frameworks.loop.sums import add_metrics, means_of
-from nodes.frameworks.loop.workers import oldest
 from nodes.frameworks.state import (
     Framework,
     decode,
@@ -263,7 +261,7 @@ class Run(RunBase):
                 self._end_round()
                 self._enter(loop, "epoch_start")
                 script.mark((*loop.position, loop.index), opens_epoch=True)
-                script.seed((*loop.position, loop.index))
+                script.seed(script.iteration)
                 self.epoch, self._epochs_left = values[loop.index], len(values) - loop.index
                 try:
                     yield self.epoch
@@ -271,6 +269,7 @@ class Run(RunBase):
                     self._epochs_left = 1
                     self._end_epoch()
                 self._require_whole_step("the next epoch")
+                self._end_round()
                 script.share_state()
                 script.main.warn_if_skipped(f"at the end of epoch {self.epoch}")
                 script.advance(loop)
@@ -316,7 +315,7 @@ class Run(RunBase):
             if len(loop.position) == 1:
                 self._end_epoch()
             if not self._rounds:
-                script.compares_microbatch |= script.compare(always=self._epochs_left == 1)
+                script.compare(always=self._epochs_left == 1)
             if len(loop.position) == 1:
                 script.share_state()
 
@@ -342,7 +341,7 @@ class Run(RunBase):
         while not until() and (drawn := source.next()) is not None:
             self._in_step, self._passes = True, 0
             script.main.begin_step()
-            script.seed((*loop.position, loop.index))
+            script.seed(script.iteration)
             if self._rounds:
                 self._rounds.open()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
@@ -361,6 +360,7 @@ class Run(RunBase):
                 if not (self._rounds.is_due or loop.index == source.length):
                     continue
                 self._end_round()
+                script.share_state()
             self._pass_boundary(loop, until, time.monotonic() - started)
 
     def _pass_boundary(self, loop: Loop, until: Callable[[], bool], seconds: float) -> None:
@@ -393,10 +393,8 @@ class Run(RunBase):
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
         script = self._script
         admits = self._passes > 0 and script.has_newcomers
-        script.compares_microbatch = False
-        if admits or is_due(self.step):
-            if not self._rounds:
-                script.compares_microbatch = script.compare(always=admits)
+        if not self._rounds and (admits or is_due(self.step)):  # DiLoCo compares in its rounds
+            script.compare(always=admits)
             script.share_state()
         if admits:
             script.admit()
@@ -463,26 +461,6 @@ class Run(RunBase):
             progress.epochs += 1
             self._script.group.report_epoch(progress.epochs, means_of(progress.epoch_sums))
             progress.epoch_sums = {}
-
-    # Comparing the workers in a step
-
-    def _note(self, examples: StepExamples | None) -> Any:
-        return examples and (self._script.workers.joined_at, examples.probe(self._seed("probe")))
-
-    def _compare(self, notes: dict[str, Any]) -> bool:
-        if not all(notes.values()):
-            return True
-        joined = {name: joined_at for name, (joined_at, _) in notes.items()}
-        first = oldest(joined)
-        others = [name for name, (_, probe) in notes.items() if not probe.matches(notes[first][1])]
-        for name in others:
-            reason = (
-                f"{name} and {first} have loaded different examples for step {self.step}: give all "
-                "workers the same files, draw from the global random generators, and call "
-                "run.barrier() first if the main worker alone has drawn from them"
-            )
-            self._script.workers.settle(joined, first, name, reason)
-        return not others
 
 
 def _count_steps(data: Iterable[Any], accumulate: int) -> int | None:

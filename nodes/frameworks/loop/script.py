@@ -118,7 +118,8 @@ class Script:
         settings: The run's settings, or None without a run.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
-        compares_microbatch: True if the admitted workers repeat the admission check in the next step.
+        admission_seconds: The duration of the last admission check.
+        kind: This worker's `Description.kind`.
         saved_source: The position in the data at which this worker has joined.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
         before_save: Brings what is not in the state, such as sparse tables, to the state's step.
@@ -132,16 +133,16 @@ class Script:
         self.workers = Workers(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
         self.is_local = isinstance(self._group, LocalGroup)
-        self.budget = Budget()
         self.settings = self._group.settings
         self.loops = [Loop(())]
         self.skipped_steps = 0
-        self.compares_microbatch = False
+        self.admission_seconds = 0.0
         self._phase_position: Position = ()
         self._position: Position | None = None
         self._snapshot: Snapshot | None = None
         self._target: Position = ()
-        self._drift, self._kind = Drift(self.state, self.workers), ""
+        self.budget, self.kind = Budget(), ""
+        self._drift = Drift(self.state, self.workers, self.budget)
         self.saved_source: Any = None
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
         self.before_save: Callable[[], None] = lambda: None
@@ -171,7 +172,7 @@ class Script:
         self.state.register(objects)
         del self.loops[1:]
         if is_first := self._position is None:
-            self._position, self._kind = (), description.kind
+            self._position, self.kind = (), description.kind
             self._group.at_exit(self._save)
             if (path := self._group.join(description)) is not None:
                 self._snapshot = Snapshot(path, self.framework)
@@ -188,13 +189,14 @@ class Script:
             self.boundary(position, "prepare")
         return phase
 
-    def _iteration(self) -> Position:
-        """Return the position of the innermost loop's current iteration."""
+    @property
+    def iteration(self) -> Position:
+        """The position of the innermost loop's current iteration."""
         loop = self.loops[-1]
         return (*loop.position, loop.index) if len(self.loops) > 1 else ()
 
     def _next_position(self) -> Position:
-        position = (*self._iteration(), self.loops[-1].children)
+        position = (*self.iteration, self.loops[-1].children)
         self.loops[-1].children += 1
         self.loops[-1].broadcasts = 0
         if self.is_catching_up and position > self._target:
@@ -337,7 +339,7 @@ class Script:
         """Return the position of a broadcast, which follows the end of the latest loop."""
         loop = self.loops[-1]
         loop.broadcasts += 1
-        return (*self._iteration(), loop.children - 1, END, loop.broadcasts)
+        return (*self.iteration, loop.children - 1, END, loop.broadcasts)
 
     # Admission
 
@@ -352,10 +354,10 @@ class Script:
         self.workers.joined_at = self.skipped_steps
         self.group.confirm()
 
-    def compare(self, *, always: bool = False) -> bool:
+    def compare(self, *, always: bool = False) -> None:
         """Check that the workers have the same objects; see `Drift.check`."""
-        is_alone = self.workers.is_alone
-        return not is_alone and self._drift.check(self._kind, self.progress.steps, always=always)
+        if not self.workers.is_alone:
+            self._drift.check(self.kind, self.progress.steps, always=always)
 
     # Boundaries
 

@@ -8,8 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from nodes.errors import NotAdmitted
-from nodes.frameworks.group import Group, Total
+from nodes.frameworks.group import Collective, Group, Total
 from nodes.frameworks.state import Framework, decode, encode
+from paramserver.base import Span
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
@@ -18,6 +19,18 @@ PIECE_BYTES = 16 << 20
 """The most bytes of a value in one collective."""
 NEWCOMER = sys.maxsize
 """The `Workers.joined_at` of a worker that has not passed the admission check yet."""
+
+
+def next_work(collective: Collective) -> Span | Total:
+    """Return `Collective.next`, and add the remedies to the error of workers that have diverged."""
+    try:
+        return collective.next()
+    except UserError as error:
+        raise UserError(
+            f"{error}. All workers must load the same data and take the same branches: leave a loop "
+            "only on batch.loss, batch.metrics or the result of run.broadcast(), which is the way to "
+            "share a stop flag or the time"
+        ) from None
 
 
 def oldest(joined: Mapping[str, int]) -> str:
@@ -45,7 +58,7 @@ class Workers:
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
         """Return every worker's small ``value`` by the worker's name."""
         collective = self.group.begin(label, 1, (), encode(value, self._framework))
-        while not isinstance(total := collective.next(), Total):
+        while not isinstance(total := next_work(collective), Total):
             collective.finish([b""], 0)
         return {name: decode(note, self._framework) for name, note in total.workers.items()}
 
@@ -91,11 +104,11 @@ class Workers:
         if self.group.name == younger:
             raise NotAdmitted(reason)
 
-    def warn_of_earlier_steps(self, joined: Mapping[str, int], name: str) -> None:
+    def warn_of_earlier_steps(self, name: str, joined_at: int) -> None:
         """Warn that a worker which must leave has contributed to steps, unless it is a newcomer."""
-        if joined[name] != NEWCOMER:
+        if joined_at != NEWCOMER:
             log.warning(
                 f"{name} no longer computes what the other workers do, and leaves the run. Its part of "
-                f"the steps after step {joined[name]} may have been wrong: to undo them, correct the "
+                f"the steps after step {joined_at} may have been wrong: to undo them, correct the "
                 "script and resume from an earlier checkpoint"
             )

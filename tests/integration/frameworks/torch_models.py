@@ -130,6 +130,8 @@ class PlainBatch:
             rows = slice(self.size * index // parts, self.size * (index + 1) // parts)
             run.share, run.metrics = (rows.stop - rows.start) / self.size, self.metrics
             yield batch[rows] if isinstance(batch, torch.Tensor) else [one[rows] for one in batch]
+        run.passes += 1
+        run.seed(*run.iteration, run.passes)
         self.loss = torch.tensor(self.metrics["loss"], dtype=torch.float64)
 
 
@@ -143,6 +145,8 @@ class PlainRun:
 
     is_main = True
     outputs: list[Any]
+    iteration: list[int]
+    passes: int
 
     def __init__(self, *objects: Any, microbatches: int = 1, **_: Any) -> None:
         self._models = [one for one in objects if isinstance(one, nn.Module)]
@@ -162,25 +166,25 @@ class PlainRun:
             yield position
         finally:
             self._next_loop = [*position[:-1], position[-1] + 1]
-            self._seed(*position, END)
+            self.seed(*position, END)
 
-    def _seed(self, *position: int) -> None:
+    def seed(self, *position: int) -> None:
         self._generators.seed(self._seeds.derive(*position))
 
     def epochs(self, epochs: int | range) -> Iterator[int]:
         with self._loop() as position:
             for epoch in range(epochs) if isinstance(epochs, int) else epochs:
                 self._next_loop = [*position, epoch, 0]
-                self._seed(*position, epoch)
+                self.seed(*position, epoch)
                 yield epoch
 
     def steps(self, data: Any) -> Iterator[Any]:
         data = range(data) if isinstance(data, int) else data
         with self._loop() as position:
-            self._seed(*position)
+            self.seed(*position)
             for index, batch in enumerate(draw_seeded(data)):
-                self.index = index
-                self._seed(*position, index)
+                self.index, self.iteration, self.passes = index, [*position, index], 0
+                self.seed(*position, index)
                 try:
                     yield batch if isinstance(data, range) else self.split(batch)
                 finally:

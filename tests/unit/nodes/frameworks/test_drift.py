@@ -24,7 +24,7 @@ def train(threads: Threads, change: Change, **kinds: str) -> dict[str, Future[An
 
     def script(name: str) -> bytes:
         run = NumpyRun(Model(1), extra := np.zeros(3, np.float16))
-        run._script._kind = kinds.get(name, "cpu")
+        run._script.kind = kinds.get(name, "cpu")
         for batch in run.steps([np.ones((2, 1), np.float32)] * 6):
             for x in batch:
                 run.backward(0.0, x[0])

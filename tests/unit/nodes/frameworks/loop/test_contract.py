@@ -288,8 +288,7 @@ def test_an_epoch_that_opens_with_a_large_model_admits_workers_only_at_its_start
 
 def counting(name: str) -> float:
     run, iteration = NumpyRun(model := Model(1)), 0
-    for batch in run.steps(BATCHES * 2):
-        iteration += 1
+    for iteration, batch in enumerate(run.steps(BATCHES * 2), 1):
         step(run, batch, iteration)
     return float(model.weights[0])
 
@@ -355,6 +354,7 @@ def test_noise_that_no_worker_can_repeat_turns_nobody_away(tmp_path: Path) -> No
         run, noise = NumpyRun(Model(64)), np.random.default_rng(ord(name))
         for batch in run.steps(BATCHES):
             for _ in batch:
-                run.backward(1.0, 1 + 1e-6 * noise.standard_normal(64, np.float32))
+                # In the first step, the repeat check would refuse the script.
+                run.backward(1.0, 1 + run.step * noise.standard_normal(64, np.float32))
 
     assert values(Threads(tmp_path, b=("step", 2)).run(script)) == [None, None]

@@ -153,7 +153,7 @@ def assert_all_have(results: dict[str, Future[Any]], expected: Any) -> None:
 def test_rounds_match_a_reference_and_continue_from_every_boundary(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     assert_all_have(cluster.run(lambda _: train()), reference())
-    assert len(cluster.saved) == 1 + 2 * (1 + 3)  # at prepare(), and before each epoch and round
+    assert len(cluster.saved) == 1 + 2 * 3  # at prepare(), and before each round
     (later := tmp_path / "later").mkdir()
     for state in cluster.saved:
         assert_all_have(Cluster(later, start=state).run(lambda _: train()), reference())
