@@ -1,0 +1,61 @@
+"""`nodes.frameworks` does not guess what a script means, and its imports have no circle."""
+
+from __future__ import annotations
+
+import ast
+import graphlib
+import re
+from collections.abc import Iterator
+
+from tests.harness.process import ROOT
+
+MODULES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): ast.parse(
+        path.read_text()
+    )
+    for path in (ROOT / "nodes/frameworks").rglob("*.py")
+}
+FORBIDDEN_MODULES = {"ast", "ctypes", "dis", "gc", "opcode", "symtable", "tokenize"}
+FORBIDDEN_NAMES = re.compile(
+    r"settrace|setprofile|monitoring|f_trace|f_lasti|getsource\w*|getlines?|__code__|__closure__"
+    r"|co_(code|names|varnames|consts)|\w+Backward\d*|AccumulateGrad|_saved_(self|other|total)\w*"
+)
+
+
+def imports(tree: ast.Module) -> Iterator[str]:
+    """Yield the modules that a module imports, also lazily or only for its types."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            names = (f"{node.module}.{alias.name}" for alias in node.names)
+            yield from (name if name in MODULES else str(node.module) for name in names)
+
+
+def names(tree: ast.Module) -> Iterator[str]:
+    """Yield a module's attributes, imported names and strings, which ``getattr`` may use."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(str(name)):
+                yield name
+
+
+def test_nothing_inspects_code_or_the_interpreter() -> None:
+    found = {
+        module: [
+            *FORBIDDEN_MODULES & {*imports(tree)},
+            *filter(FORBIDDEN_NAMES.fullmatch, names(tree)),
+        ]
+        for module, tree in MODULES.items()
+    }
+    assert {module: uses for module, uses in found.items() if uses} == {}
+
+
+def test_one_module_reads_the_scripts_variables() -> None:
+    readers = [module for module, tree in MODULES.items() if "f_locals" in names(tree)]
+    assert readers == ["nodes.frameworks.state.suspects"]
+
+
+def test_the_imports_have_no_circle() -> None:
+    graph = {module: {*imports(tree)} for module, tree in MODULES.items()}
+    graphlib.TopologicalSorter(graph).prepare()
