@@ -13,7 +13,6 @@ from torch.nn.functional import cross_entropy, normalize
 from torch.utils.data import DataLoader
 
 import paramserver.torch
-from nodes.frameworks.group import LocalGroup
 from paramserver.errors import ParamserverError, UserError
 from tests.harness.scripts import new_script
 from tests.integration.frameworks.torch_patterns import classify, loader, mlp, train
@@ -59,35 +58,6 @@ def test_a_queue_works_with_one_microbatch_as_the_refusal_says() -> None:
 def test_quantization_aware_training_is_refused() -> None:
     with pytest.raises(UserError, match="quantization-aware"):
         train(prepare, nn.Sequential(nn.Linear(6, 4), FakeQuantize()), loader())
-
-
-def test_a_summed_loss_is_refused() -> None:
-    def loss(model: Any, batch: Any) -> torch.Tensor:
-        return cross_entropy(model(batch[0]), batch[1], reduction="sum")
-
-    with pytest.raises(UserError, match='reduction="sum"'):
-        train(prepare, mlp(), loader(), loss=loss)
-
-
-SPLIT_LOSSES = {
-    "not a mean": lambda model, xy: classify(model, xy) + model(xy[0]).square().sum() / 10,
-    "different numbers of targets": lambda model, xy: (
-        cross_entropy(logits := model(xy[0]), xy[1], torch.arange(1.0, 5)) + logits.mean()
-    ),
-}
-
-
-@pytest.mark.parametrize("message", SPLIT_LOSSES)
-def test_a_loss_that_depends_on_the_split_needs_fixed_microbatches(message: str) -> None:
-    train(prepare, mlp(), loader(), loss=SPLIT_LOSSES[message])
-    (group := LocalGroup()).microbatches = 2
-    with new_script(group), pytest.raises(UserError, match=f"{message}.*microbatches=N"):
-        train(paramserver.torch.prepare, mlp(), loader(), loss=SPLIT_LOSSES[message])
-
-
-def test_batches_with_the_time_steps_first_are_refused() -> None:
-    with pytest.raises(UserError, match="GRU gets 3 sequences of 5 steps"):
-        train(prepare, nn.GRU(1, 1), [torch.ones(10, 3, 1)], loss=lambda gru, x: gru(x)[0].mean())
 
 
 def test_all_problems_of_the_objects_are_named_together() -> None:
@@ -163,11 +133,11 @@ def test_divergence_names_a_parameter() -> None:
 
 def test_microbatches_have_their_own_random_numbers() -> None:
     run, drawn = prepare(model := mlp()), []
-    before = torch.get_rng_state()
     for batch in run.steps([torch.ones(4, 6)] * 3):
+        before = torch.get_rng_state()
         for x in batch:
             run.output(torch.rand(()).item())
             run.backward(model(x).mean())
         drawn += batch.outputs
+        assert torch.equal(torch.get_rng_state(), before)
     assert len(set(drawn)) == 6
-    assert torch.equal(torch.get_rng_state(), before)

@@ -1,0 +1,71 @@
+"""What a step asks of an accelerator, as far as a CPU can show it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch.multiprocessing.reductions import StorageWeakRef
+
+import paramserver.torch
+from nodes.frameworks.torch import run as torch_run
+from nodes.frameworks.torch.gradients import TorchGradients
+from tests.harness.scripts import new_script
+
+
+def test_the_device_holds_two_copies_of_the_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tensors stand for the device's memory, and lists for the host's. The checks count too."""
+    storages, counts = [], []
+
+    def count(tensor: Any) -> Any:
+        storages.append(StorageWeakRef(tensor.untyped_storage()))
+        counts.append(sum(not storage.expired() for storage in storages))
+        return tensor
+
+    def offload(_: Any, array: Any) -> Any:
+        values = array.tolist()
+        return lambda: count(torch.tensor(values))
+
+    def gradient() -> list[Any]:
+        torch.manual_seed(0)
+        parameters = [torch.ones(5, requires_grad=True) for _ in range(10)]
+        for one in parameters:
+            one.register_post_accumulate_grad_hook(lambda one: (count(one.grad), None)[1])
+        with new_script():
+            run = paramserver.torch.prepare(*parameters, microbatches=16)
+            for batch in run.steps([torch.randn(64, 5)]):
+                for x in batch:
+                    run.backward(sum((one * x).sin().mean() for one in parameters))
+        return [one.grad.tolist() for one in parameters]
+
+    expected = gradient()
+    assert max(counts) == 5 * 10  # on a CPU, nothing moves
+    storages.clear()
+    counts.clear()
+    monkeypatch.setattr(TorchGradients, "offload", offload)
+    assert gradient() == expected
+    assert max(counts) <= 2 * 10 + 1  # and the one array that is being added
+
+
+def test_a_weight_on_the_device_is_read_only_after_the_backward_pass(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(torch_run, "_is_on_accelerator", lambda _: True)
+    w = torch.ones((), requires_grad=True)
+    with new_script():
+        run = paramserver.torch.prepare(w, microbatches=3)
+        for batch in run.steps([torch.tensor([0.0, 0, 0, 1, 3, 5])]):
+            for x in batch:
+                with monkeypatch.context() as patch:
+                    if not run._current_microbatch("the test").is_probe:
+                        for method in ("__float__", "__bool__", "__int__", "item"):
+                            patch.setattr(torch.Tensor, method, None)
+                    run.backward((w * x).sum() / (x > 0).sum(), weight=(x > 0).sum())
+    assert (w.grad.item(), batch.loss.item()) == pytest.approx((3, 3))
+
+
+@pytest.mark.parametrize("device", ["cpu", "mps"])
+def test_apple_chips_are_different_kinds(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch_run, "apple_chip", iter(["Apple M1", "Apple M3"]).__next__)
+    assert len({torch_run._device_name(torch.device(device)) for _ in range(2)}) == 2
