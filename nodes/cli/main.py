@@ -44,6 +44,9 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
         "analyze": Command("nodes.cli.describe:analyze", "Describe a dataset."),
         "recipes": Command("nodes.cli.config:recipes", "List the bundled recipes, or print one."),
         "summary": Command("nodes.cli.describe:summary", "Show the layers of a model."),
+        "check": Command(
+            "nodes.cli.check:check", "Rehearse failures with a script.", runs_script=True
+        ),
         "plan": Command("nodes.cli.plan:plan", "Predict a run's speed on a cluster."),
     },
     "Use a model": {

@@ -70,7 +70,13 @@ def worker(
             raise UserError(
                 "a script chooses its device, and is no shard: omit --device and --roles"
             )
-        from nodes.frameworks import Restarter, ScriptCommand, find_membership, run_script
+        from nodes.frameworks import (
+            Restarter,
+            ScriptCommand,
+            create_group,
+            find_membership,
+            run_script,
+        )
 
         command = ScriptCommand.parse(script)
         if not launched:
@@ -79,7 +85,7 @@ def worker(
         if directory is not None and os.path.isdir(directory) and command.find(directory):
             os.chdir(directory)  # the driver's, on a shared file system
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
-        raise typer.Exit(run_script(membership, restarter, command))
+        raise typer.Exit(run_script(membership, restarter, command, create_group))
     if run is not None:
         raise UserError("--run selects the run of a script: add the script and its arguments")
     secret = read_secret(config, join)

@@ -10,6 +10,7 @@ protocol for that is in `paramserver.training.replica`.
 - `group` is the interface between a script's loop and the other workers.
 - `worker` executes the script in a worker's process, and connects it to a peer.
 - `driver` starts the workers, shows the main worker's output, and keeps the state files.
+- `check` rehearses failures in short runs, for `paramserver check`.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
 - `settings` has the settings of `paramserver run`, and `command` finds the script's file or module.
@@ -21,6 +22,10 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from nodes.frameworks.check.group import create_group
+    from nodes.frameworks.check.journal import Instructions
+    from nodes.frameworks.check.scenarios import ScenarioResult
+    from nodes.frameworks.check.session import CheckSession
     from nodes.frameworks.command import ScriptCommand
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash

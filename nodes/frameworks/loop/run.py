@@ -256,6 +256,9 @@ class Run(RunBase):
         self._require_whole_step("run.epochs()")
         values, first = _extend_to_zero(values) if isinstance(values, range) else (values, 0)
         with script.open_loop(first) as loop:
+            if script.rehearsal is not None:
+                loop.stop = script.rehearsal.cut(loop.position, first, "epochs")
+                values = values[: loop.stop]
             loop.length = len(values)
             while loop.index < len(values):
                 self._end_round()
@@ -290,6 +293,8 @@ class Run(RunBase):
         with script.open_loop(first) as loop:
             if loop.index == END:
                 return
+            if script.rehearsal is not None:
+                loop.stop = script.rehearsal.cut(loop.position, first + start, "steps")
             # A loop of one step has no other boundary, and DiLoCo's last loop may have had none.
             is_short = self._is_near_end(_count_steps(data, accumulate), first + start)
             if script.is_catching_up or self._rounds or is_short:
@@ -299,7 +304,7 @@ class Run(RunBase):
             script.seed(loop.position)
             source = self._resume_source(loop, data, accumulate, start)
             with contextlib.closing(source) as loop.source:
-                loop.length = source.length
+                loop.length = source.length and min(source.length, loop.stop)
                 while loop.index < start and source.next() is not None:
                     loop.index += 1
                 try:
@@ -338,7 +343,7 @@ class Run(RunBase):
         script.group.report_length(
             left and progress.steps + left, progress.epochs + self._epochs_left
         )
-        while not until() and (drawn := source.next()) is not None:
+        while loop.index < loop.stop and not until() and (drawn := source.next()) is not None:
             self._in_step, self._passes = True, 0
             script.main.begin_step()
             script.seed(script.iteration)

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, Protocol, runtime_checkable
 
 from nodes.frameworks.data import BatchSource
 from nodes.frameworks.description import Description
@@ -62,6 +62,17 @@ MARK_BYTES = 1 << 20
 """The most bytes of variables in the mark at the end of a loop, or at a barrier."""
 
 
+@runtime_checkable
+class Rehearsal(Protocol):
+    """The further methods of a `Group` under ``paramserver check``, which shortens the script."""
+
+    def begin_phase(self, state: ScriptState) -> None:
+        """Note a call of ``prepare``, whose objects are registered in ``state``."""
+
+    def cut(self, position: Position, first: int, over: Literal["epochs", "steps"]) -> int:
+        """Return the iteration before which a loop that begins at iteration ``first`` must end."""
+
+
 @dataclass(eq=False)
 class Loop:
     """An open loop over epochs or steps.
@@ -70,6 +81,7 @@ class Loop:
         position: The loop's position, without an iteration.
         index: The current iteration. If the loop is skipped, it is `END`.
         length: The iteration at which the loop will end, if that is known.
+        stop: The iteration at which a `Rehearsal` ends the loop, whatever its data.
         children: The number of loops that have begun in the current iteration.
         broadcasts: The number of broadcasts and barriers since the latest of those loops.
         source: The data of a loop over steps.
@@ -80,6 +92,7 @@ class Loop:
     position: Position
     index: int = 0
     length: int | None = None
+    stop: int = END
     children: int = 0
     broadcasts: int = 0
     source: BatchSource | None = None
@@ -115,6 +128,7 @@ class Script:
         workers: The workers with which this one trains.
         main: The main worker's role.
         is_local: True if there are no other workers, because the script was started with ``python``.
+        rehearsal: The group, if ``paramserver check`` has started the run.
         settings: The run's settings, or None without a run.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
@@ -133,6 +147,7 @@ class Script:
         self.workers = Workers(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
         self.is_local = isinstance(self._group, LocalGroup)
+        self.rehearsal = self._group if isinstance(self._group, Rehearsal) else None
         self.settings = self._group.settings
         self.loops = [Loop(())]
         self.skipped_steps = 0
@@ -170,6 +185,8 @@ class Script:
         That state is ``phase``, unless the run has passed this call before.
         """
         self.state.register(objects)
+        if self.rehearsal is not None:
+            self.rehearsal.begin_phase(self.state)
         del self.loops[1:]
         if is_first := self._position is None:
             self._position, self.kind = (), description.kind

@@ -50,9 +50,11 @@ class WorkerPeer:
         restarter: Executes the process again.
 
     Attributes:
+        name: The worker's name.
         output: The script's lines for the driver.
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
+        on_report: Called on the peer's thread with each report, and with the driver's reply.
         standing: What this process knows about its admission.
         has_claim: The result of `claim_main`, or None before there is one.
         settings: The run's settings; valid once `start` has returned.
@@ -61,9 +63,11 @@ class WorkerPeer:
 
     def __init__(self, membership: Membership, restarter: Restarter) -> None:
         self._membership, self._restarter = membership, restarter
+        self.name = membership.me.name
         self.output = Output()
         self.dismissal: ScriptEnd | None = None
         self.on_join: Callable[[], None] = lambda: None
+        self.on_report: Callable[[ReportScript, ScriptDirective], None] = lambda *_: None
         self.settings: ScriptConfig
         self.files: WorkerFiles
         self._description: Description | None = None
@@ -315,6 +319,7 @@ class WorkerPeer:
         async with self._sending:
             directive = await self._link.request(report, body)
         self._reports += 1
+        self.on_report(report, directive)
         if directive.end is not None:
             self._dismiss(directive.end)
         elif directive.accepted:

@@ -14,6 +14,7 @@ import socket
 import sys
 import threading
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
@@ -42,8 +43,15 @@ _PACKAGES = tuple(
 )
 
 
-def run_script(membership: Membership, restarter: Restarter, command: ScriptCommand) -> int:
+def run_script(
+    membership: Membership,
+    restarter: Restarter,
+    command: ScriptCommand,
+    create_group: Callable[[WorkerPeer], ClusterGroup],
+) -> int:
     """Join a run, execute a script as ``python`` would, and return the exit code.
+
+    ``create_group`` returns the script's group, once the worker has found its driver.
 
     Raises:
         ParamserverError: The run cannot be joined.
@@ -52,7 +60,7 @@ def run_script(membership: Membership, restarter: Restarter, command: ScriptComm
     worker = WorkerPeer(membership, restarter)
     run = worker.start()
     echo(f"{membership.me.name} has joined run {run}")
-    group = ClusterGroup(worker)
+    group = create_group(worker)
     process = _Process(worker, group, command.target)
     if (file := command.find()) is None:
         error = (

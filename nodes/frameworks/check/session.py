@@ -1,0 +1,229 @@
+"""Runs the scenarios of ``paramserver check``, each with ``paramserver run`` in a child process."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from nodes.frameworks.check import scenarios
+from nodes.frameworks.check.comparison import Comparison, Observation
+from nodes.frameworks.check.contents import read_content, read_weights
+from nodes.frameworks.check.journal import VARIABLE, Instructions, Journal
+from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
+from nodes.frameworks.check.workspace import Workspace, absolute
+from nodes.frameworks.command import ScriptCommand
+from paramserver.base import draw_status, echo
+from paramserver.checkpoint import MODEL_FILE
+from paramserver.errors import ParamserverError, UserError, error_class
+from paramserver.training import Result
+from paramserver_kernels.operating_system import allowed_cores
+
+POLL_INTERVAL = 0.2
+NOTICE_INTERVAL = 30.0
+"""The seconds between two lines of progress, if stderr is not a terminal."""
+EXIT_TIMEOUT = 3.0
+MAX_LOG_LINES = 30
+"""The lines of output that are shown if the script fails without any fault."""
+
+
+class CheckSession:
+    """Checks one script.
+
+    Args:
+        script: The script's path, or ``-m`` and its module, and then its arguments.
+        directory: An empty temporary directory, which the caller removes.
+        instructions: The lengths of the loops, and the timeout.
+        microbatches: The ``--microbatches`` of the user's real runs, if they have that option.
+        linked: See `Workspace`.
+        excluded: See `Workspace`.
+
+    Raises:
+        UserError: The script does not exist, or the current directory is too large to copy.
+    """
+
+    def __init__(
+        self,
+        script: Sequence[str],
+        directory: Path,
+        instructions: Instructions,
+        *,
+        microbatches: int | None,
+        linked: Sequence[Path],
+        excluded: Sequence[Path],
+    ) -> None:
+        self._directory = directory
+        self._instructions = instructions
+        self._script = list(script)
+        command = ScriptCommand.parse(script)
+        file = absolute(command.require_file())
+        if (
+            not command.is_module
+        ):  # the copy runs, if there is one, since it may write beside itself
+            self._script[0] = (
+                os.path.relpath(file) if file.is_relative_to(Path.cwd()) else str(file)
+            )
+        values = [argument.rpartition("=")[2] for argument in command.arguments]
+        outside = [Path(value) for value in values if value.startswith(os.pardir + os.sep)]
+        self._workspace = Workspace(directory / "files", outside, linked, excluded)
+        # The number of threads changes the rounding, so one worker gets no more than each of two.
+        threads = max(len(allowed_cores()) // 2, 1)
+        self._options = ["--json", "--cpus", str(threads)]
+        self._options += ["--set", "device.select=numpy", "--set", "status.linger=0"]
+        if microbatches is not None:
+            self._options += ["--microbatches", str(microbatches)]
+
+    def run(self) -> Iterator[ScenarioResult]:
+        """Run the scenarios, and yield the result of each as soon as it is known.
+
+        Raises:
+            ParamserverError: The script fails even without a fault. The exit code is that of its run.
+        """
+        baseline = self._observe(scenarios.ALONE, 0)
+        yield scenarios.judge_baseline(baseline)
+        self._require_success(scenarios.ALONE, baseline)
+        fault_step = scenarios.choose_fault_step(baseline)
+        repeat = self._observe(scenarios.REPEAT, 1)
+        comparison = Comparison(baseline, repeat)
+        yield scenarios.judge_repeat(repeat, comparison)
+        self._require_success(scenarios.REPEAT, repeat)
+        healthy = self._observe(scenarios.TWO_WORKERS, 0)
+        yield scenarios.judge(scenarios.TWO_WORKERS, healthy, comparison, None)
+        for scenario in (scenarios.JOIN, scenarios.KILL, scenarios.RESUME):
+            if fault_step is None:
+                reason = "the script has no boundary between two steps at which to disturb it"
+                yield ScenarioResult(scenario.name, "inconclusive", reason)
+            else:
+                disturbed = self._observe(scenario, fault_step)
+                yield scenarios.judge(scenario, disturbed, comparison, healthy)
+
+    def _folder(self, scenario: Scenario) -> Path:
+        return self._directory / scenario.name.replace(" ", "-")
+
+    def _log(self, scenario: Scenario) -> list[str]:
+        return (self._folder(scenario) / "driver.log").read_text(errors="replace").splitlines()
+
+    def _require_success(self, scenario: Scenario, run: Observation) -> None:
+        if run.error is None:
+            return
+        advice = ""
+        if run.exit_code != UserError.exit_code:
+            advice = (
+                "; if it works outside this check, it may need more --steps or --epochs, or --link for "
+                "a relative path outside the current directory"
+            )
+        if advice or not run.select("loop"):  # a traceback, or the script's own usage message
+            for line in self._log(scenario)[-MAX_LOG_LINES:-1]:
+                echo(f"  | {line}")
+        raise error_class(run.exit_code)(f"the script fails even without a fault{advice}")
+
+    def _observe(self, scenario: Scenario, fault_step: int) -> Observation:
+        """Run one scenario in a fresh workspace, and collect its results."""
+        journal = Journal(self._folder(scenario))
+        journal.create(replace(self._instructions, fault=scenario.fault, fault_step=fault_step))
+        try:
+            draw_status(f"{scenario.name}: copying files")
+            self._workspace.reset()
+            result = self._train(scenario, journal, resumes=False)
+            if scenario.fault == "stop" and result.status == "stopped":
+                result = self._train(scenario, journal, resumes=True)
+        finally:
+            draw_status("")
+        if result.status != "done":
+            error = result.error or f"the run has stopped: {result.stopped_because}"
+            return Observation(journal.read(), error=error, exit_code=result.exit_code)
+        files = {name: read_content(path) for name, path in self._workspace.written().items()}
+        weights = read_weights(journal.directory / "run" / MODEL_FILE)
+        return Observation(journal.read(), weights, files, restarts=result.restarts)
+
+    def _train(self, scenario: Scenario, journal: Journal, *, resumes: bool) -> Result:
+        """Execute ``paramserver run`` once, and return its result."""
+        folder = journal.directory
+        command = [sys.executable, "-P", "-m", "paramserver", "run", *self._options]
+        command += ["--resume" if resumes else "--output", str(folder / "run")]
+        command += ["--workers", scenario.workers, "--", *self._script]
+        with (
+            (folder / "result.json").open("wb") as output,
+            (folder / "driver.log").open("ab") as log,
+        ):
+            driver = subprocess.Popen(
+                command,
+                cwd=self._workspace.directory,
+                env=self._environment(journal),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=log,
+                start_new_session=True,  # on Ctrl-C, only this process decides how it ends
+            )
+        try:
+            self._watch(driver, scenario, journal, stops=scenario.fault == "stop" and not resumes)
+        except TimeoutError as error:
+            return Result("", "", error=str(error))
+        finally:
+            _stop(driver)
+        try:
+            result = Result(**json.loads((folder / "result.json").read_bytes()))
+        except ValueError:
+            last_line = "".join(self._log(scenario)[-1:])
+            result = Result("", "", error=f"the driver exited without a result: {last_line}")
+        result.exit_code = max(driver.returncode, ParamserverError.exit_code)
+        return result
+
+    def _environment(self, journal: Journal) -> dict[str, str]:
+        """Return a run's environment, without settings that would reach a real cluster or tracker."""
+        variables = {
+            name: value
+            for name, value in os.environ.items()
+            if name != "PARAMSERVER_MODE" and not (name.startswith("PARAMSERVER_") and "__" in name)
+        }
+        return variables | {VARIABLE: str(journal.directory), "PWD": str(self._workspace.directory)}
+
+    def _watch(
+        self, driver: subprocess.Popen[bytes], scenario: Scenario, journal: Journal, *, stops: bool
+    ) -> None:
+        """Show a run's progress until it ends. If ``stops`` is true, stop it at its fault.
+
+        Raises:
+            TimeoutError: The workers have recorded nothing for too long.
+        """
+        started = noticed_at = time.monotonic()
+        title = f"[{SCENARIOS.index(scenario) + 1}/{len(SCENARIOS)}] {scenario.name}"
+        timeout = self._instructions.timeout
+        while driver.poll() is None:
+            time.sleep(POLL_INTERVAL)
+            now = time.monotonic()
+            if stops and journal.read("fault"):
+                driver.send_signal(signal.SIGTERM)
+                stops = False
+            awaited = _awaited(journal)
+            if journal.idle_seconds() > timeout:
+                raise TimeoutError(
+                    f"waited {timeout:g} s for {awaited}: if that is normal, raise --timeout"
+                )
+            status = f"{title}: waiting for {awaited} ({now - started:.0f} s)"
+            if not draw_status(status) and now - noticed_at > NOTICE_INTERVAL:
+                noticed_at = now
+                echo(status)
+
+
+def _awaited(journal: Journal) -> str:
+    """Return what a scenario is waiting for."""
+    records = journal.read("started", "step", "fault", "deferred")
+    if records and records[-1].kind == "step":
+        return f"the code after step {records[-1].step}"
+    return "a new worker" if journal.read("fault") else "the script's first step"
+
+
+def _stop(driver: subprocess.Popen[bytes]) -> None:
+    """End a driver that still runs. A second signal makes it abort, and its peers die with it."""
+    for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
+        driver.send_signal(number)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            driver.wait(EXIT_TIMEOUT)

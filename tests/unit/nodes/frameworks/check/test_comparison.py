@@ -1,0 +1,167 @@
+"""What counts as a failure, what as a remark, and what is ignored."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from nodes.frameworks.check import scenarios
+from nodes.frameworks.check.comparison import Comparison, Content, Observation, TensorSummary
+from nodes.frameworks.check.journal import Record
+from nodes.frameworks.check.text import TextLine
+
+FAULT = Record("fault", step=6, epoch=1)
+JOINED = (FAULT, Record("started", pid=2), Record("step", pid=2, step=7, epoch=1))
+
+
+def run(*records: Record, weight: float = 1.0, **files: Content) -> Observation:
+    """Return a run of three epochs of four steps."""
+    steps = [Record("step", step=step + 1, epoch=step // 4) for step in range(12)]
+    weights = {"w": TensorSummary(repr(weight), np.array([weight], np.float32))}
+    return Observation([*records, *steps], weights, files)
+
+
+def line(text: str, step: int = 12) -> Record:
+    return Record("line", step=step, text=text)
+
+
+def log(*lines: str) -> Content:
+    return Content([TextLine(text) for text in lines])
+
+
+def binary(*parts: str) -> Content:
+    return Content(parts=frozenset(parts))
+
+
+def severities(
+    baseline: Observation, actual: Observation, repeat: Observation | None = None
+) -> list[str]:
+    return [one.severity for one in Comparison(baseline, repeat or baseline).differences(actual)]
+
+
+@pytest.mark.parametrize(
+    ("repeat", "actual", "status"),
+    [
+        (1.0, 1.0, "passed"),
+        (1.0, 1.0 + 1e-12, "failed"),
+        (1.00001, 1.00005, "passed"),
+        (1.00001, 1.01, "failed"),
+        (1.5, 1.4, "inconclusive"),
+    ],
+)
+def test_weights_may_differ_only_as_undisturbed_runs_do(
+    repeat: float, actual: float, status: str
+) -> None:
+    comparison = Comparison(run(), run(weight=repeat))
+    assert (
+        scenarios.judge(scenarios.JOIN, run(*JOINED, weight=actual), comparison, run()).status
+        == status
+    )
+
+
+@pytest.mark.parametrize(
+    ("records", "status"),
+    [
+        ((), "inconclusive"),
+        (JOINED[:2], "inconclusive"),
+        ((*JOINED, Record("deferred", pid=2, text="data")), "inconclusive"),
+        ((*JOINED, Record("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
+        ((*JOINED, Record("turned_away", pid=2, text="data")), "failed"),
+        ((*JOINED, Record("failed", text="NameError")), "failed"),
+    ],
+)
+def test_equal_results_pass_only_if_a_worker_has_joined(
+    records: tuple[Record, ...], status: str
+) -> None:
+    assert (
+        scenarios.judge(scenarios.JOIN, run(*records), Comparison(run(), run()), run()).status
+        == status
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "loss {loss} in {time}s",
+        "| ms/batch {time} | loss {loss}",
+        "Time {time} ( {time}) Loss {loss}",
+        "2030-01-01 10:0{time} loss {loss}",
+        "{{'train_runtime': '{time}', 'loss': '{loss}'}}",
+        "loss {loss} min 0.1, {time} img/s",
+    ],
+)
+def test_a_timer_that_was_equal_twice_is_ignored_but_its_line_is_not(text: str) -> None:
+    baseline = run(line(text.format(loss=0.5, time=1)))
+    assert not severities(baseline, run(line(text.format(loss=0.5, time=7))))
+    assert severities(baseline, run(line(text.format(loss=0.6, time=1)))) == ["failure"]
+
+
+def test_a_column_that_differs_once_is_ignored_in_all_lines() -> None:
+    baseline, repeat = run(line("dt 1", 4), line("dt 1")), run(line("dt 2", 4), line("dt 1"))
+    assert not severities(baseline, run(line("dt 1", 4), line("dt  30")), repeat)
+
+
+def test_a_printed_average_may_be_wrong_only_for_a_while_after_a_fault() -> None:
+    baseline = run(line("mean 2", 8), line("mean 1"))
+    recovers, stays = (line("mean 9", 8), line("mean 1")), (line("mean 2", 8), line("mean 9"))
+    assert severities(baseline, run(*recovers)) == ["failure"]
+    assert severities(baseline, run(FAULT, *recovers)) == ["remark"]
+    assert severities(baseline, run(FAULT, *stays)) == ["failure"]
+    assert severities(baseline, run(replace(FAULT, epoch=2), *stays)) == ["remark"]
+
+
+def test_only_repeatable_metrics_are_compared() -> None:
+    def logged(score: float, rate: float) -> Observation:
+        return run(Record("metrics", values={"score": score, "rate": rate, "empty": float("nan")}))
+
+    assert not severities(logged(1, 5), logged(1, 7), logged(1, 6))
+    assert severities(logged(1, 5), logged(2, 5), logged(1, 6)) == ["failure"]
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        (["from 0", "loss 3", "from 1", "loss 2", "loss 1"], []),
+        (["from 0", "loss 2", "loss 1"], ["remark"]),
+        (["from 0", "loss 3"], ["failure"]),
+        (["from 0", "loss 3", "loss 2", "loss 7"], ["failure"]),
+    ],
+)
+def test_a_log_may_repeat_its_set_up_but_must_end_right(
+    lines: list[str], expected: list[str]
+) -> None:
+    baseline = run(log=log("from 0", "loss 3", "loss 2", "loss 1"))
+    assert severities(baseline, run(FAULT, log=log(*lines))) == expected
+
+
+def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> None:
+    baseline, repeat = run(last_1200=binary("w=1", "at=1")), run(last_1201=binary("w=1", "at=2"))
+    stale = binary("w=0", "at=3")
+    assert not severities(baseline, run(last_1202=stale, last_1203=binary("w=1", "at=4")), repeat)
+    assert severities(baseline, run(last_1202=stale), repeat) == ["failure"]
+    assert severities(baseline, run(), repeat) == ["failure"]
+
+
+def test_suspects_are_neither_noise_nor_a_workers_own_microbatch() -> None:
+    def variables(x: int, count: int, noise: int) -> Record:
+        return Record("variables", step=7, values={"x": x, "count": count, "noise": noise})
+
+    comparison = Comparison(run(variables(2, 7, 0)), run(variables(2, 7, 1)))
+    healthy = run(variables(1, 7, 2), variables(2, 7, 3))
+    assert comparison.suspects(healthy, None) == []
+    assert comparison.suspects(run(variables(1, 7, 4), variables(2, 1, 5)), healthy) == ["count"]
+
+
+@pytest.mark.parametrize(
+    ("phases", "epochs", "steps", "expected"),
+    [(1, 3, 6, 9), (1, 2, 6, 9), (1, 1, 6, 3), (2, 3, 6, 27), (1, 3, 1, 2), (1, 1, 1, None)],
+)
+def test_faults_strike_within_a_later_epoch_of_the_last_phase(
+    phases: int, epochs: int, steps: int, expected: int | None
+) -> None:
+    records = []
+    for index in range(phases * epochs * steps):
+        step = Record("step", step=index + 1, epoch=index // steps, phase=index // steps // epochs)
+        place = "step" if step.step % steps else "loop_end"
+        records += [step, replace(step, kind="boundary", text=place)]
+    assert scenarios.choose_fault_step(Observation(records)) == expected
