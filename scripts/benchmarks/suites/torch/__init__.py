@@ -31,6 +31,7 @@ IMAGES = 4096
 QUICK_BATCH = 16
 MAX_PAUSE = 1.0
 OURS, DDP, TORCHRUN, TORCHFT = "ours", "torch DDP", "torchrun", "torchft"
+PYTHON = "python script.py"
 SPEED_TARGET, MEMORY_TARGET = 0.97, 1 / 1.3
 """The targets against DDP, for the throughput and for the memory of all processes."""
 
@@ -63,6 +64,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     with TemporaryDirectory(prefix="bench-") as name:
         for model in (CNN,) if settings.quick else (CNN, FULL, LORA):
             await _steady_state(model, Path(name), settings, reporter)
+        await _one_worker(Path(name), settings, reporter)
         await _kills(Path(name), settings, reporter)
 
 
@@ -106,6 +108,22 @@ async def _compare(
     for case, key in figures:
         ours, other = ([r[key] for r in results[name]] for name in (OURS, DDP))
         reporter.add_costs(case, ours, other, DDP)
+
+
+async def _one_worker(directory: Path, settings: Settings, reporter: Reporter) -> None:
+    """Report the throughput of a run with one worker against that of the script without a run."""
+    case = Case("cnn/one-worker", "examples/s", 1.0, target=SPEED_TARGET)
+    if not reporter.selects(case):
+        return
+    workload = prepare_script(CNN, directory, settings, faults=False)
+    systems = {OURS: workload, PYTHON: workload._replace(system="python")}
+    periods = CNN.periods.under(settings)
+    runs = {
+        name: partial(System(one, peers=1).steady_state, periods) for name, one in systems.items()
+    }
+    results = await alternate(reporter, runs, settings.rounds_or(ROUNDS, quick=1))
+    ours, other = ([result["seconds"] for result in results[name]] for name in systems)
+    reporter.add_costs(case, ours, other, PYTHON)
 
 
 async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> None:
@@ -169,6 +187,7 @@ SUITE = Suite(
         f"cnn: {CNN.batch} images per step, SGD with momentum",
         f"distilgpt2, lora: {FULL.batch} × {TOKENS} tokens per step, AdamW, clipping",
         "DDP: Gloo, fused optimizer, bucket views, static graph, pinned ranks",
+        "one-worker: a run with one worker, against the same script under plain Python",
         f"kills: a worker of the CNN gets SIGKILL every {KILL_INTERVAL:g} s",
     ),
     run,

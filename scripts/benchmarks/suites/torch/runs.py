@@ -56,18 +56,18 @@ def workers(run: Command) -> list[psutil.Process]:
     return [psutil.Process(pid) for pid in pids if psutil.pid_exists(pid)]
 
 
-async def until_steady(run: Command, periods: Periods) -> float:
-    """Wait until both workers have trained for ``periods``, and return the seconds per example."""
+async def until_steady(run: Command, periods: Periods, peers: int = PEERS) -> float:
+    """Wait until all workers have trained for ``periods``, and return the seconds per example."""
 
     def seconds() -> float | None:
         lines, seen = run.events, set()
         for index, line in enumerate(lines):
             seen.add(line["pid"])
-            if len(seen) == PEERS:
+            if len(seen) == peers:
                 return seconds_per_example(advances(lines[index:]), periods)
         return None
 
-    return await run.until(seconds, "train with two workers")
+    return await run.until(seconds, "train with all its workers")
 
 
 def replaced_at(run: Command) -> float | None:
@@ -79,13 +79,15 @@ def replaced_at(run: Command) -> float | None:
 
 @dataclass
 class System:
-    """A way to train the script with two workers. Each measurement starts a new run.
+    """A way to train the script. Each measurement starts a new run.
 
     Attributes:
         settings: The script's settings; `Settings.system` selects the launcher.
+        peers: The number of workers.
     """
 
     settings: script.Settings
+    peers: int = PEERS
     _rounds: int = 0
 
     def script(self, **changes: Any) -> tuple[str, str]:
@@ -96,7 +98,7 @@ class System:
 
     def paramserver_command(self, *options: str) -> list[str]:
         """Return the command that trains the script with paramserver."""
-        own = f"--peers={PEERS}", f"--output={OUTPUT}-own"
+        own = f"--peers={self.peers}", f"--output={OUTPUT}-own"
         return ["paramserver", "run", *own, *options, *self.script()]
 
     @contextlib.asynccontextmanager
@@ -115,13 +117,18 @@ class System:
                 yield await stack.enter_async_context(
                     running(self.paramserver_command(), cores, env)
                 )
+            elif self.settings.system == "python":
+                _, argument = self.script()
+                yield await stack.enter_async_context(
+                    running([script.__name__, argument], cores, env)
+                )
             elif self.settings.system == "ddp":
-                yield await torchrun(PEERS)
+                yield await torchrun(self.peers)
             else:  # torchft's coordinator, and two replica groups that each have their own torchrun
                 server = await stack.enter_async_context(running([lighthouse.__name__], cores, env))
                 port = (await server.until_logged(r"listening on port (\d+)\."))[1]
                 shared = {"lighthouse": f"http://127.0.0.1:{port}", "directory": str(server.output)}
-                for replica in range(PEERS):
+                for replica in range(self.peers):
                     last = await torchrun(1, replica=replica, **shared)
                 yield replace(last, output=server.output)
 
@@ -129,7 +136,7 @@ class System:
         """Return the "seconds" per example, and the peak MB of a "worker" and in "total"."""
         async with self._running() as run:
             return {
-                "seconds": await until_steady(run, periods),
+                "seconds": await until_steady(run, periods, self.peers),
                 "worker": max(megabytes(process.pid, "VmHWM") for process in workers(run)),
                 "total": sum(megabytes(process.pid, "VmHWM") for process in run.family()),
             }

@@ -32,7 +32,7 @@ class Settings(NamedTuple):
     """What to train, and how.
 
     Attributes:
-        system: "paramserver", "ddp", "torchft" or "ray".
+        system: "paramserver", "python" for the same loop without a run, "ddp", "torchft" or "ray".
         model: "mlp", "cnn", "gpt2" or "lora".
         batch: Examples per step, over all workers.
         data: A .npy file of images, uint8 [n, 32, 32, 3], or of tokens, int64 [n, length].
@@ -272,6 +272,7 @@ def train_with_torchft(settings: Settings) -> None:
 
 SYSTEMS = {
     "paramserver": train_with_paramserver,
+    "python": train_with_paramserver,
     "ddp": train_with_torchrun,
     "ray": train_with_ray,
     "torchft": train_with_torchft,
