@@ -38,7 +38,7 @@ def _constant_bits(key: Any, width: int, shape: Sequence[int]) -> Any:
 _WITHOUT_NOISE = jax.extend.random.define_prng_impl(
     key_shape=(2,),
     seed=lambda seed: jnp.zeros(2, jnp.uint32),
-    split=lambda key, shape: jnp.zeros((*shape, 2), jnp.uint32),
+    split=lambda key, shape: jnp.broadcast_to(key, (*shape, 2)),
     random_bits=_constant_bits,
     fold_in=lambda key, data: key,
     name="constant",
@@ -48,10 +48,11 @@ _WITHOUT_NOISE = jax.extend.random.define_prng_impl(
 
 def keys_for(keys: Sequence[Any], microbatch: Microbatch) -> list[Any]:
     """Derive a microbatch's arrays of random keys from ``keys``."""
-    if microbatch.without_noise:
-        zeros = (np.zeros((*key.shape, 2), np.uint32) for key in keys)
-        return [jax.random.wrap_key_data(data, impl=_WITHOUT_NOISE) for data in zeros]
     words = np.array(divmod(microbatch.seed, 1 << 32), np.uint32)
+    if microbatch.without_noise:
+        # The keys still carry the seed, so that noise from their raw data is recognized as noise.
+        raw = (np.broadcast_to(words, (*key.shape, 2)) for key in keys)
+        return [jax.random.wrap_key_data(data, impl=_WITHOUT_NOISE) for data in raw]
     return list(_fold_in(list(keys), words)) if keys else []
 
 

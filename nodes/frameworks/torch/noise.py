@@ -18,6 +18,8 @@ from nodes.frameworks.loop import ROUNDING, Microbatch
 
 UNIFORM, NORMAL = 0.55, 0.5
 """What replaces uniform and normal noise. Zero would hide the terms that the noise multiplies."""
+MAX_CHOICES = 1 << 24
+"""An integer from a larger range stays random. It may seed other noise, which must be recognized."""
 MAX_CONSTANT_DRAWS = 10_000
 """After so many draws, the numbers are random again, so that a script's rejection sampling ends."""
 
@@ -93,7 +95,7 @@ def _make_constant(name: str, given: dict[str, Any], result: Any) -> None:
             value = (1 - UNIFORM) * given.get("from", 0.0) + UNIFORM * given.get("to", 1.0)
         case "randn" | "normal":
             value = given.get("mean", 0.0) + NORMAL * given.get("std", 1.0)
-        case "randint":
+        case "randint" if given["high"] <= MAX_CHOICES:
             value = (given.get("low", 0) + given["high"]) // 2
         case "exponential":
             value = 1 / given.get("lambd", 1.0)

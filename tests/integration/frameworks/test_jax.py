@@ -19,6 +19,7 @@ from safetensors.numpy import load_file
 jax, optax = pytest.importorskip("jax"), pytest.importorskip("optax")
 jnp = jax.numpy
 
+from nodes.frameworks.jax.gradients import JaxGradients
 from nodes.frameworks.jax.state import JAX, Params
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import ScriptState, Snapshot, export_model
@@ -26,6 +27,7 @@ from paramserver.errors import ParamserverError, UserError
 from paramserver.jax import JaxRun, prepare
 from tests.harness.gate import Gate
 from tests.harness.process import ROOT, Running
+from tests.harness.scripts import script_with
 from tests.integration.frameworks import jax_mlp as mlp
 from tests.integration.frameworks.jax_mlp import Module, flatten
 
@@ -93,10 +95,10 @@ def test_each_microbatch_has_random_numbers_of_its_own() -> None:
     for batch in run.steps([X, X]):
         for x in batch:
             rngs.count.value += 1
-            drawn = {jax.random.bits(key).item() for key in (run.key, rngs.key.value)}
-            keys |= drawn  # per worker
-            run.accumulate(*square(run.state.w, x), weight=len(x))
-    assert len(keys) == 2 * (2 * 3 + 1)  # the rehearsal has keys too
+            run.output([jax.random.bits(key).item() for key in (run.key, rngs.key.value)])
+            run.accumulate(*square(run.state.w, x))
+        keys.update(*batch.outputs)
+    assert len(keys) == 2 * 2 * 3
     assert (rngs.key.value, rngs.count.value) == (jax.random.key(7), 0)
 
 
@@ -115,18 +117,66 @@ def test_each_loop_has_its_own_structure_and_skips_what_has_no_weight() -> None:
         assert (run.grads[0].tolist(), run.grads[1], batch.loss) == ([7, 8], None, 2)
 
 
+@jax.jit
+def noisy(w: Any, x: Any, key: Any) -> Any:
+    """Return the loss and gradient of a model with dropout and normal noise, and that noise."""
+    first, second = jax.random.split(key)
+    noise = jax.random.normal(first, x.shape)
+    return square(w, jax.random.bernoulli(second, 0.5, x.shape) * x + noise), noise
+
+
+def test_jax_one_key_per_step(caplog: pytest.LogCaptureFixture) -> None:
+    def noise(key: Any = None, **options: Any) -> set[float]:
+        with script_with():
+            run = prepare(w=jnp.ones(()), **options)
+            for batch in run.steps([X[:8]]):
+                for x in batch:
+                    result, drawn = noisy(run.state.w, x, run.key if key is None else key)
+                    run.accumulate(*result)
+                    run.output(drawn)
+        return set(np.concatenate(batch.outputs).tolist())
+
+    assert len(noise()) == len(noise(microbatches=2)) == 8
+    assert not caplog.messages
+    with pytest.raises(UserError, match=r"from run.key, not from one key per step"):
+        noise(jax.random.key(0))
+    noise(jax.random.key(0), microbatches=2)
+    assert "not from one key per step" in caplog.text
+
+
+def test_noise_from_the_runs_key_does_not_hide_a_wrong_weight() -> None:
+    def step(run: JaxRun, _: Any, x: Any) -> None:
+        run.accumulate(*noisy(run.state.w, x, run.key)[0], weight=x.sum())
+
+    with script_with():
+        run = prepare(w=jnp.ones(()))
+        steps = iter(run.steps([X[:8]]))
+        with pytest.raises(UserError, match="depends on how the batch is split"):
+            body(step)(run, None, next(steps))
+
+
+def test_the_run_keeps_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    def gradient() -> tuple[list[float], int]:
+        run, copies = prepare(w=jnp.ones((7, 11)), microbatches=16), []
+        for batch in run.steps([np.linspace(0, 1, 16)]):
+            for x in batch:
+                run.accumulate(0.0, run.state.w * x[0])
+                copies.append(sum(array.shape == (77,) for array in jax.live_arrays()))
+            result = run.grads.tolist()
+        return result, max(copies)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(JaxGradients, "offload", lambda _, array: lambda: array)
+        expected, copies = gradient()
+    assert copies == 4
+    assert gradient() == (expected, 1)
+
+
 def splits_its_own_key(run: JaxRun, model: Any, batch: Any) -> None:
     key = jax.random.key(0)
     for x in batch:
         key, _ = jax.random.split(key)
-        run.accumulate(*square(run.state.w, x))
-
-
-def keeps_its_own_gradient(run: JaxRun, model: Any, batch: Any) -> None:
-    for x in batch:
-        loss, grads = square(run.state.w, x)
-        run.accumulate(loss, grads)
-    run.state.w -= grads
+        run.accumulate(*noisy(run.state.w, x, key)[0])
 
 
 def body(function: Callable[[Any, Any, Any], object]) -> Callable[..., None]:
@@ -138,11 +188,8 @@ def body(function: Callable[[Any, Any, Any], object]) -> Callable[..., None]:
 
 
 WRONG = {
-    "reads `key`": splits_its_own_key,
-    "the loss depends on the microbatches": body(
-        lambda run, _, x: run.accumulate(float(next(COUNTER)), x[0])
-    ),
-    "reads `grads`": keeps_its_own_gradient,
+    "when it is repeated: use run.key": splits_its_own_key,
+    "the same microbatch gives": body(lambda run, _, x: run.accumulate(float(next(COUNTER)), x[0])),
     "run.state.w was changed": body(lambda run, _, x: setattr(run.state, "w", x[1])),
     "Module.w was changed": body(lambda _, model, x: model.w.set_raw_value(x[1])),
     "cannot combine .* Module.queue": body(lambda _, model, x: model.queue.set_raw_value(x[1])),
@@ -150,7 +197,6 @@ WRONG = {
     "run.state.w was donated": body(
         lambda run, _, x: (run.state.w.delete(), setattr(run.state, "w", x[1]))
     ),
-    "the loss is a sum": body(lambda run, _, x: run.accumulate(x.sum(), x[0])),
     r"parameter of shape \[2\]": body(lambda run, _, x: run.accumulate(1.0, x[:2])),
     "other pytrees": body(lambda run, _, x: run.accumulate(1.0, {float(x[0]): x[0]})),
     "of type int32": body(lambda run, _, x: run.accumulate(1.0, jnp.array(1))),

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 import pytest
 
 from nodes.frameworks.group import LocalGroup
+from nodes.frameworks.loop.checks import LoopChecks
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.scripts import new_script
 
@@ -24,7 +27,8 @@ def test_each_example_counts_once(initial: int, batches: list[int], expected: li
     group = LocalGroup()
     group.microbatches, group.initial_microbatches, group.merged = 8, initial, [6, 2]
     examples = np.arange(sum(batches), dtype=np.float32)[:, None]
-    with new_script(group):
+    # The split check would fix the microbatches of a run whose first step is the short one.
+    with new_script(group), mock.patch.object(LoopChecks, "run_if_due", return_value=()):
         run = NumpyRun(model := Model(1))
         for batch in run.steps(np.split(examples, len(batches)), accumulate=len(batches)):
             for x in batch:
