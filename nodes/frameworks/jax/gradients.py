@@ -125,9 +125,7 @@ class JaxGradients:
     def offload(self, array: Any) -> Callable[[], Any]:
         """Copy a partial sum to the host, and return a function that brings it back to its device."""
         # A committed gradient would make the script's own functions compile again.
-        return partial(
-            jax.device_put, np.asarray(array), array.sharding if array.committed else None
-        )
+        return partial(jax.device_put, np.array(array), array.sharding if array.committed else None)
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         """Start copying a finished sum to the host, from where `stop` passes it to the collective."""

@@ -187,12 +187,15 @@ class LoopChecks:
             messages["split"] = (
                 f"the loss depends on how the batch is split ({verdict.finding}){consequence}: {remedy}"
             )
-        elif verdict.outcome != PASSED and not (refuses or run._has_fixed_microbatches):
-            messages["split"] = (
-                f"the run cannot tell whether the loss depends on how the batch is split "
-                f"({verdict.finding}){self._fix_split(has_failed=False)}: to use up to N workers, "
-                "pass microbatches=N"
-            )
+        elif verdict.outcome != PASSED and not refuses:
+            remedies = [verdict.remedy] if verdict.remedy else []
+            if not run._has_fixed_microbatches:
+                remedies.append("if the loss is right, pass microbatches=N to use up to N workers")
+            if remedies:
+                messages["split"] = (
+                    "the run cannot tell whether the loss depends on how the batch is split "
+                    f"({verdict.finding}){self._fix_split(has_failed=False)}: {'; '.join(remedies)}"
+                )
         if findings.accumulators:
             messages["accumulators"] = (
                 f"each microbatch changes {suspects.listing(findings.accumulators)}, which will have "

@@ -136,8 +136,9 @@ class SplitCheck:
             excuse = "random numbers"
         elif whole.has_batch_statistics:
             excuse = "batch statistics"
-        elif error <= MARGIN * allowed:
-            excuse = "rounding"
+        elif error <= MARGIN * allowed and not excuse:
+            remedy = "check that each mean over tokens or targets has their number as its weight"
+            return Verdict(INCONCLUSIVE, f"{finding}, which is much for rounding", remedy)
         if excuse:
             return Verdict(INCONCLUSIVE, f"{finding}, which {excuse} may explain")
         return Verdict(FAILED, finding)

@@ -111,7 +111,9 @@ def test_a_probe_is_no_larger_than_a_microbatch() -> None:
         run, sizes = NumpyRun(Model(1)), set()
         run._max_examples = 4
         for batch in run.steps([X]):
-            sizes |= {len(x) for x in batch}
+            for x in batch:
+                sizes.add(len(x))
+                run.backward(0.0, x.mean(0))
     assert sizes == {2, 4}
 
 
