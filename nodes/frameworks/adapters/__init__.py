@@ -4,7 +4,7 @@ Each adapter drives the loops of `nodes.frameworks.torch` from the library's ext
 the only module that imports its library, and has an extra of the same name.
 
 - `transformers` implements `paramserver.transformers`, for Hugging Face's ``Trainer``.
-- `accelerate` implements `paramserver.accelerate`, and `flat_loop` checks such a script's loop.
+- `accelerate` implements `paramserver.accelerate`.
 - `lightning` implements `paramserver.lightning`. `lightning_fit` has its loops and its step, and
   `lightning_logs` combines what the microbatches log.
 - `checks` has the warning and the refusals that they share.

@@ -1,92 +1,99 @@
-"""`Accelerator`, with which the flat loop of an accelerate script takes part in a run.
+"""`Accelerator`, with which an accelerate script takes part in a run.
 
-In the training loop, a prepared loader yields this worker's microbatches. `Accelerator.backward` ends
-a microbatch, and asks the run for the next one. If there is none, it has waited for the step's total,
-and sets ``sync_gradients``, on which accelerate's optimizers and schedulers already wait. So the script
-sees gradient accumulation with a varying number of iterations, and a takeover only adds some. A worker
-without a microbatch gets one example, whose gradient is not computed, so that it reaches its optimizer.
+The script has the two loops of `paramserver.torch`. `Accelerator.steps` yields the steps, and the loop
+over a step's microbatches takes the place of ``with accelerator.accumulate(model)``. All other code runs
+once per step in every worker, so ``sync_gradients`` is always true. accelerate itself sees one process.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
-import sys
+import weakref
 from collections.abc import Callable, Iterator
-from itertools import islice
 from pathlib import Path
-from types import FrameType
-from typing import Any, cast
+from typing import Any, NamedTuple
 
 import accelerate
-import torch
-from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import parse_flag_from_env, send_to_device
 
 from nodes.frameworks.adapters import files
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
-from nodes.frameworks.adapters.flat_loop import FlatLoop, find_loop, only_main_comes_to
 from nodes.frameworks.loop import Batch
+from nodes.frameworks.loop.run import IsMain, Iterations
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state import advance_counters, index_of, isolate_branch
-from nodes.frameworks.state.trees import is_user_file
 from nodes.frameworks.torch.run import TorchRun, prepare
 from nodes.frameworks.torch.state import TORCH
-from nodes.frameworks.worker import current_group, host_first
+from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
 
-_END = object()
-_IN_LOOP = "in the body of a `for` loop over a prepared loader, or use paramserver.torch's loop"
+_PORT_THE_LOOP = (
+    "the training loop must say which code runs for each microbatch: write `for step in "
+    "accelerator.steps(loader):` instead of the loop over the loader, put the forward pass and "
+    "accelerator.backward() in `for batch in step:` instead of `with accelerator.accumulate():`, and "
+    "leave optimizer.step() and all the rest after that inner loop"
+)
 _set_up = contextlib.ExitStack()
 """Holds back the other workers of this machine until the first one has set up its training."""
 
 
+class _Prepared(NamedTuple):
+    """What a script has given to accelerate. The ``others`` have a ``state_dict`` too."""
+
+    models: list[Any]
+    others: list[Any]
+    loaders: list[Any]
+
+
+def _prepared_by(accelerator: accelerate.Accelerator) -> _Prepared:
+    """Return an accelerator's objects. Only this function uses private names of accelerate."""
+    others = [*accelerator._optimizers, *accelerator._schedulers, *accelerator._custom_objects]
+    if accelerator.scaler is not None:
+        others.append(accelerator.scaler)
+    return _Prepared(accelerator._models, others, accelerator._dataloaders)
+
+
 @functools.cache
-def _is_first() -> bool:
+def _is_first_on_host() -> bool:
     """Return True in the machine's first worker. The others wait here until it starts to train."""
-    if not (is_first := _set_up.enter_context(host_first())):
+    is_first = _set_up.enter_context(host_first())
+    if not is_first:
         _set_up.close()
     return is_first
 
 
-class _IsMain:
-    """Like ``run.is_main``, but also before the run has a main worker."""
+class _LoaderEpochs:
+    """The number of passes over each training loader, which seeds its sampler or its stream.
 
-    def __bool__(self) -> bool:
-        script, frame, group = script_of(TORCH), sys._getframe(1), current_group()
-        is_set_up = group is not None and not group.joined
-        if is_main := _is_first() if is_set_up else script.is_main:
-            shares = not is_set_up and is_user_file(frame.f_code.co_filename)
-            isolate_branch(frame, script.generators, script.state.unshared if shares else {})
-        return is_main
+    The other loaders are left out, because a script may validate in the main worker alone.
 
-    def __eq__(self, other: object) -> bool:
-        return bool(self) == other
+    Args:
+        loaders: All prepared loaders. The list may still grow.
+    """
 
-    def __hash__(self) -> int:
-        return hash(bool(self))
+    def __init__(self, loaders: list[Any]) -> None:
+        self._loaders = loaders
+        self._training: set[int] = set()
 
-    def __repr__(self) -> str:
-        return repr(bool(self))
+    def add(self, loader: Any) -> None:
+        if loader in self._loaders:
+            self._training.add(self._loaders.index(loader))
 
+    def state_dict(self) -> dict[str, int]:
+        return {str(index): self._loaders[index].iteration for index in sorted(self._training)}
 
-def _once_per_step(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Make a method do nothing between a ``backward`` and the next microbatch of the same step."""
-
-    @functools.wraps(method)
-    def gated(self: Accelerator, *arguments: Any, **options: Any) -> Any:
-        return method(self, *arguments, **options) if self.sync_gradients else None
-
-    return gated
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        for index, loader in enumerate(self._loaders):
+            if str(index) in state:
+                self._training.add(index)
+                loader.set_epoch(state[str(index)])
 
 
 class Accelerator(accelerate.Accelerator):
     """Replaces ``accelerate.Accelerator``. Start the script with ``paramserver run`` or ``python``.
 
     A step has the batches that it has in one process, so ``num_processes`` is 1. Every worker runs the
-    whole of each loop that does not call `backward`, so ``gather_for_metrics`` has all results.
+    whole of any other loop than that over a step, so ``gather_for_metrics`` has all results.
 
     Args:
         *arguments: As for ``accelerate.Accelerator``.
@@ -94,14 +101,10 @@ class Accelerator(accelerate.Accelerator):
             With ``gradient_accumulation_steps``, each batch is one microbatch instead.
         **options: As for ``accelerate.Accelerator``.
 
-    Attributes:
-        batch: The current step's `Batch`, with its ``size``, ``loss`` and ``metrics``.
-
     Raises:
-        UserError: The settings ask for sharding, or for further processes.
+        UserError: The settings ask for sharding, for further processes, or for steps that span epochs.
     """
 
-    is_main_process = is_local_main_process = _IsMain()
     main_process_first = local_main_process_first = staticmethod(host_first)
 
     def __init__(self, *arguments: Any, microbatches: int | None = None, **options: Any) -> None:
@@ -114,332 +117,305 @@ class Accelerator(accelerate.Accelerator):
         super().__init__(*arguments, **options)
         if self.num_processes > 1:
             raise UserError("start the script with `paramserver run`, not with another launcher")
-        if microbatches and self.gradient_accumulation_steps > 1:
-            raise UserError("remove microbatches=: each accumulated batch is one microbatch")
-        self.batch: Batch | None = None
-        self._microbatches, self._loaded = microbatches, ""
+        if self.gradient_accumulation_steps > 1:
+            if microbatches:
+                raise UserError("remove microbatches=: each accumulated batch is one microbatch")
+            if not self.gradient_state.sync_with_dataloader:
+                raise UserError("a step ends with its epoch: remove sync_with_dataloader=False")
+        self._script = script_of(TORCH)
+        self._microbatches = microbatches
         self._run: TorchRun | None = None
-        self._objects: list[Any] = []
-        self._checked: set[str] = set()
-        self._parts: Iterator[Any] | None = None  # the step's microbatches, until `backward`
-        self._loop: FlatLoop | None = None
-        self._next, self._batches = _END, 1
-        self._tracking: Callable[[], None] | None = None
-        self.register_load_state_pre_hook(self._note_loaded)
-        _is_first()
+        self._objects_of_run: list[Any] = []
+        self._registered: list[Any] = []
+        self._loader_epochs: _LoaderEpochs
+        # This maps each result of `skip_first_batches` to the arguments of that call.
+        self._skipping = weakref.WeakKeyDictionary[Any, tuple[Any, int]]()
+        self._in_step = False
+        self._init_trackers: Callable[[], None] | None = None
+        if not self._script.has_joined:
+            self._script.group.claim_main()
+            _is_first_on_host()
+
+    def register(self, *objects: Any) -> None:
+        """Add objects to the state that joining workers and the run's checkpoints get.
+
+        That state already has the objects of ``prepare`` and of ``register_for_checkpointing``. Call
+        this method before the loop. It does not change what ``save_state`` writes.
+
+        Args:
+            *objects: Whatever `paramserver.torch.prepare` takes, such as a moving average of the
+                model, or the script's own trainer.
+        """
+        self._registered += objects
 
     @property
     def run(self) -> TorchRun:
-        """The run, which has all prepared objects. It begins at its first use, or with the training."""
-        objects = [*self._models, *self._optimizers, *self._schedulers, *self._custom_objects]
-        if self._run is None or list(map(id, objects)) != list(map(id, self._objects)):
-            for model in self._models:
-                check_whole_model(model)
-            _set_up.close()
-            batches, scalers = self.gradient_accumulation_steps, [self.scaler] * bool(self.scaler)
-            microbatches = batches if batches > 1 else self._microbatches
-            self._objects = objects
-            self._run = prepare(*objects, *scalers, microbatches=microbatches)
-            if (first := self._run._phase.setdefault("loaded", self._loaded)) != self._loaded:
-                raise UserError(
-                    f"this worker has loaded the state {self._loaded!r}, but the run began with "
-                    f"{first!r}: always pass load_state() the same directory, and use --resume"
-                )
-            project = self.project_configuration
-            project.iteration = self._run._phase.get("saved", project.iteration)
-            self._start_trackers()
+        """The run. It begins at its first use, which should follow ``prepare`` and `register`."""
+        prepared = _prepared_by(self)
+        objects = [*prepared.models, *prepared.others, *self._registered]
+        if self._run is not None and [*map(id, objects)] == [*map(id, self._objects_of_run)]:
+            return self._run
+        for model in prepared.models:
+            check_whole_model(model)
+        _set_up.close()
+        accumulates = self.gradient_accumulation_steps > 1
+        self._objects_of_run = objects
+        self._loader_epochs = _LoaderEpochs(prepared.loaders)
+        self._run = prepare(
+            *objects,
+            self._loader_epochs,
+            self.project_configuration,  # which counts the calls of `save_state`
+            microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
+        )
+        self._run._splits_batches = not accumulates
+        self._run.SWITCH = True
         return self._run
 
     # The training loop
 
-    def prepare_data_loader(self, *arguments: Any, **options: Any) -> Any:
-        """Return a loader that yields microbatches to the ``for`` loop that calls `backward`."""
-        prepared = super().prepare_data_loader(*arguments, **options)
-        return _Loader(self, prepared, len(self._dataloaders))
+    def steps(self, loader: Any) -> Iterations[Batch]:
+        """Iterate over the steps of one pass over a loader. A joining worker skips the finished steps.
+
+        Args:
+            loader: A prepared loader, a result of ``skip_first_batches``, or any iterable of batches.
+
+        Returns:
+            An iterable with a `Batch` for every ``gradient_accumulation_steps`` batches. Iterate over
+            each for this worker's microbatches. Its ``index`` counts the skipped steps too.
+
+        Raises:
+            UserError: The loader skips a part of a step.
+        """
+        skipped = getattr(loader, "skip_batches", 0)
+        if _is_prepared(loader):
+            loader, skipped = self._skipping.get(loader, (loader, skipped))
+        batches = self.gradient_accumulation_steps
+        if skipped % batches:
+            raise UserError(f"skip whole steps of {batches} batches, not {skipped} batches")
+        # Without accelerate's wrapper, each worker can load only its own microbatches.
+        data = loader.base_dataloader if _is_prepared(loader) else loader
+        steps = self.run.steps(data, accumulate=batches, start=skipped // batches)
+        return Iterations(lambda: self._take_steps(loader, steps), steps.__len__)
+
+    def _take_steps(self, loader: Any, steps: Iterations[Batch]) -> Iterator[Batch]:
+        """Yield the steps, and do what a prepared loader would do in a pass."""
+        device = None
+        if _is_prepared(loader):
+            self._loader_epochs.add(loader)
+            loader.set_epoch(loader.iteration)
+            device = getattr(loader, "device", self.device)  # a stream's loader has none of its own
+        for step in steps:
+            if device is not None:
+                step.to_device = lambda batch: send_to_device(batch, device, self.non_blocking)
+            self._in_step = True
+            try:
+                yield step
+            finally:
+                self._in_step = False
+        if _is_prepared(loader):
+            loader.iteration += 1
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        """Return a prepared loader without its first batches."""
-        return _Loader(self, dataloader._prepared, dataloader._number, num_batches)
+        """Return a loader without its first batches, which `steps` counts as finished."""
+        shortened = super().skip_first_batches(dataloader, num_batches)
+        self._skipping[shortened] = dataloader, num_batches
+        return shortened
 
     @contextlib.contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
-        """Mark the loop as one whose steps have ``gradient_accumulation_steps`` batches."""
-        if self._loop is None or self._batches != self.gradient_accumulation_steps:
-            raise UserError(f"call accelerator.accumulate() {_IN_LOOP}")
+        """Do nothing within a step, which accumulates by itself. Any other loop is refused."""
+        if not self._in_step:
+            raise UserError(_PORT_THE_LOOP)
         yield
 
     def backward(self, loss: Any, **options: Any) -> None:
-        """Compute a microbatch's gradient, and set ``sync_gradients`` if that completes the step.
-
-        In that case ``.grad`` has the step's gradient, and ``loss`` is changed to the whole batch's.
+        """Compute a microbatch's gradient.
 
         Args:
-            loss: The microbatch's loss.
-            **options: As for `paramserver.torch.TorchRun.backward`.
+            loss: The microbatch's loss. As in accelerate, it is divided by
+                ``gradient_accumulation_steps``, and scaled for mixed precision.
+            **options: As for `paramserver.torch.TorchRun.backward`. ``weight`` and ``reduction`` say
+                how the parts of one batch add up, so they have no effect on accumulated batches.
 
         Raises:
-            UserError: This is not the only call in an iteration of a loop over a prepared loader.
+            UserError: It is called outside the loop over a step of `steps`.
         """
-        (parts, self._parts), run = (self._parts, None), self._run
-        if parts is None or run is None or self.batch is None:
-            raise UserError(f"call accelerator.backward() once, {_IN_LOOP}")
-        divisor = self.gradient_accumulation_steps
-        share = loss / divisor if divisor > 1 else loss
-        if self._batches > 1:  # as in accelerate, all batches count alike, whatever their sizes
+        if self._run is None or self._run._microbatch is None or not self._in_step:
+            raise UserError(_PORT_THE_LOOP)
+        if self.gradient_accumulation_steps > 1:
+            # As in accelerate, all batches count alike, whatever their sizes.
+            loss = loss / self.gradient_accumulation_steps
             options |= {"weight": None, "reduction": "sum"}
-            run.output(loss.item())
-        run._collecting.accept_zeroing()
-        run.backward(self.scaler.scale(share) if self.scaler else share, **options)
-        self._next = next(parts, _END)
-        self.sync_gradients = self._next is _END
-        if self.sync_gradients:
-            # In DiLoCo, only the metrics are the same in all workers.
-            is_last = self._batches > 1 and run._rounds is None
-            loss.data.fill_(self.batch.outputs[-1] if is_last else self.batch.loss * divisor)
+        self._run.backward(loss if self.scaler is None else self.scaler.scale(loss), **options)
 
-    def _train(self, loader: _Loader, loop: FlatLoop) -> Iterator[Any]:
-        """Yield this worker's microbatches in one pass over a loader."""
-        batches = self.gradient_accumulation_steps if loop.accumulates else 1
-        start, rest = divmod(loader._skipped, batches)
-        if rest or (batches > 1 and not self.gradient_state.sync_with_dataloader):
-            raise UserError("keep sync_with_dataloader=True, and skip only whole steps")
-        counters = [(index_of(one), index_of(one).value) for one in _enumerations()]
-        if (place := f"{Path(loop.filename).name}:{loop.statement.lineno}") not in self._checked:
-            loop.check(_is_gated, indexed=bool(counters), batches=batches)
-            self._checked.add(place)
-        run, script, self._batches, self._loop = self.run, self.run._script, batches, loop
-        run._helpers = {"self": loop.value_of("self")}
-        run._splits_batches = batches == 1  # each batch's mean over tokens needs the whole batch
-        # The passes are counted in the run's state, because a joining worker skips some.
-        passes, is_new = run._phase.setdefault("passes", {}), script.was_saved_in_loop
-        epoch = passes.get(loader._number, 0) if loader._epoch is None else loader._epoch
-        loader._prepared.set_epoch(epoch)
-        loader._epoch, hidden = None, loop.hidden_flow()
-        try:
-            for self.batch in run.steps(loader.base_dataloader, accumulate=batches, start=start):
-                index = (script.loops[-1].index - start) * batches + len(self.batch.sizes) - 1
-                self.batch.check_variables(loop.frame, hidden)
-                parts = self.batch.microbatches(place, never_empty=True)
-                self._next = next(parts)
-                while self._next is not _END:
-                    # The rest of the previous iteration has run with this microbatch already open.
-                    run._collecting.check_untouched()
-                    seed = run._current_microbatch("the loader").seed
-                    script.generators.seed(seed, self.batch._generators)
-                    for counter, first in counters:
-                        counter.value = first + index
-                    self._parts, self.sync_gradients = parts, True  # zero_grad() may come first
-                    yield loader._place(self._next)
-                    if self._parts is not None:
-                        raise UserError(f"call accelerator.backward() for every batch, {_IN_LOOP}")
-        finally:
-            if self._loop is loop:  # the script may have kept an iterator until a later pass
-                self._parts, self._loop, self.sync_gradients = None, None, True
-        if is_new and not script.is_catching_up:
-            passes[loader._number] = epoch + 1
+    def unscale_gradients(self, optimizer: Any = None) -> None:
+        """Undo the scaling of the step's gradient. accelerate's clipping begins with this call."""
+        self._refuse_in_microbatch("clip or unscale the gradients")
+        super().unscale_gradients(optimizer)
 
-    def clip_grad_norm_(self, *arguments: Any, **options: Any) -> Any:
-        """Clip the step's gradient, and return its norm. Until it is complete, return zero."""
-        if not self.sync_gradients:
-            return torch.zeros(())
-        return super().clip_grad_norm_(*arguments, **options)
-
-    clip_grad_value_ = _once_per_step(accelerate.Accelerator.clip_grad_value_)
-    unscale_gradients = _once_per_step(accelerate.Accelerator.unscale_gradients)
-    set_trigger = _once_per_step(accelerate.Accelerator.set_trigger)
-    print = _once_per_step(accelerate.Accelerator.print)
+    def _refuse_in_microbatch(self, action: str) -> None:
+        if self._run is not None and self._run._microbatch is not None:
+            raise UserError(
+                f"{action} after `for batch in step:`, which a worker executes any number of times"
+            )
 
     # Working together
 
-    def gather(self, tensor: Any) -> Any:
-        """Return ``tensor``, since every worker has all results. A part of a batch is refused."""
-        self._refuse_microbatch("gather")
-        return super().gather(tensor)
+    @property
+    def is_main_process(self) -> IsMain:
+        """Like ``run.is_main``, but also before the run has begun."""
+        return IsMain(self._read_is_main)
 
-    def reduce(self, *arguments: Any, **options: Any) -> Any:
-        """Return the tensor, as `gather` does."""
-        self._refuse_microbatch("reduce")
-        return super().reduce(*arguments, **options)
+    @property
+    def is_local_main_process(self) -> IsMain:
+        """Like `is_main_process`. During the set-up, it is also true in each machine's first worker."""
+        return IsMain(self._read_is_local_main)
 
-    def _refuse_microbatch(self, method: str) -> None:
-        if self._parts is not None and self._batches == 1 and self._microbatches != 1:
-            raise UserError(
-                f"before backward(), accelerator.{method}() would get only a part of the batch: call "
-                "it afterward, or keep the batches whole with gradient_accumulation_steps"
-            )
+    def _is_main(self) -> bool:
+        script = self._script
+        return script.is_main if script.has_joined else script.group.claim_main()
 
-    def _exchange(self, label: str, value: Any = None) -> list[Any]:
-        """Return every worker's ``value``. Before the training, the workers have taken turns anyway."""
+    def _read_is_main(self) -> bool:
+        """Return `_is_main` for code of the script, which the other workers then skip."""
         if self._run is None:
-            return [value]
-        self._run._require_whole_step(f"accelerator.{label}()")
-        return list(self._run._script.exchange(f"accelerator.{label}()", value).values())
+            self._script.group.require_main_setup()
+        return self._script.read_is_main() if self._script.has_joined else self._is_main()
 
-    @_once_per_step
-    def wait_for_everyone(self) -> None:
-        """Wait until all workers have come here."""
-        self._exchange("wait_for_everyone")
-
-    @_once_per_step
-    def check_trigger(self) -> bool:
-        """Return True if any worker has called ``set_trigger`` since the last check."""
-        return any(self._exchange("check_trigger", super().check_trigger()))
+    def _read_is_local_main(self) -> bool:
+        return self._read_is_main() or (not self._script.has_joined and _is_first_on_host())
 
     def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a function that calls ``function`` only in the main worker."""
+        """Return a function that calls ``function`` only if `is_main_process`."""
+        return _only_if(self.is_main_process, function)
 
-        @functools.wraps(function)
-        def guarded(*arguments: Any, **options: Any) -> Any:
-            if self.is_main_process:
-                return function(*arguments, **options)
-            return None
+    def on_local_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function that calls ``function`` only if `is_local_main_process`."""
+        return _only_if(self.is_local_main_process, function)
 
-        return guarded
+    on_last_process = on_main_process
 
-    on_local_main_process = on_last_process = on_main_process
+    def wait_for_everyone(self) -> None:
+        """Wait as ``run.barrier`` does. During the set-up, the main worker is ahead anyway."""
+        self._refuse_in_microbatch("wait for the other workers")
+        if self._run is not None:
+            self._run.barrier()
+        elif self._script.has_joined:
+            self._script.barrier()
+
+    def set_trigger(self) -> None:
+        """Make the next `check_trigger` true in all workers, unless this pass is only a check."""
+        microbatch = self._run._microbatch if self._run is not None else None
+        if microbatch is None or not microbatch.is_probe:
+            super().set_trigger()
+
+    def check_trigger(self) -> bool:
+        """Return True if any worker has called `set_trigger` since the last check."""
+        self._refuse_in_microbatch("call accelerator.check_trigger()")
+        is_set: bool = super().check_trigger()
+        if not self._script.has_joined:
+            return is_set
+        return any(self._script.exchange("accelerator.check_trigger()", is_set).values())
 
     # Trackers
 
     def init_trackers(self, *arguments: Any, **options: Any) -> None:
         """Start the trackers in the main worker, and later in any worker that takes its role."""
-        self._tracking = functools.partial(super().init_trackers, *arguments, **options)
-        if self._run is not None:
-            self._start_trackers()
+        self._init_trackers = functools.partial(super().init_trackers, *arguments, **options)
+        self._start_trackers()
 
     def _start_trackers(self) -> None:
-        if self._tracking is not None and self.is_main_process:
-            start, self._tracking = self._tracking, None
-            start()
+        if self._init_trackers is not None and self._is_main():
+            self._init_trackers()
+            self._init_trackers = None
 
     def get_tracker(self, *arguments: Any, **options: Any) -> Any:
         """Return a tracker in the main worker, and elsewhere one that does nothing."""
         self._start_trackers()
         return super().get_tracker(*arguments, **options)
 
-    @_once_per_step
     def log(self, *arguments: Any, **options: Any) -> None:
         """Pass values to the main worker's trackers."""
+        self._refuse_in_microbatch("pass step.loss or step.metrics to accelerator.log()")
         self._start_trackers()
-        if self.is_main_process:
+        if self._is_main():
             super().log(*arguments, **options)
 
-    # Files
+    # Files. A script may call these methods in all workers or in the main one alone, so they are no
+    # collectives. They count as the script's own `if is_main_process:`, which a barrier can wait for.
 
-    @_once_per_step
     def save(self, obj: Any, f: Any, safe_serialization: bool = False) -> None:
         """Save an object in the main worker."""
-        if self.is_main_process and not isinstance(f, str | Path):
-            super().save(obj, f, safe_serialization)
-        elif self.is_main_process:
+        if not self._should_save():
+            return
+        if isinstance(f, str | Path):
             with files.staged(Path(f).parent) as new:
                 super().save(obj, new / Path(f).name, safe_serialization)
+        else:
+            super().save(obj, f, safe_serialization)
 
-    @_once_per_step
     def save_model(self, model: Any, save_directory: Any, *arguments: Any, **options: Any) -> None:
         """Save a model's weights in the main worker."""
-        save = super().save_model
-        self._write("save_model", save_directory, lambda to: save(model, to, *arguments, **options))
+        if self._should_save():
+            with _writing(Path(save_directory)) as new:
+                super().save_model(model, new, *arguments, **options)
 
-    @_once_per_step
     def save_state(self, output_dir: Any = None, *arguments: Any, **options: Any) -> Path:
         """Save accelerate's checkpoint in the main worker, and return its directory."""
-        project, save = self.project_configuration, super().save_state
-        number, is_numbered = project.iteration, project.automatic_checkpoint_naming
-        if script_of(TORCH).is_catching_up:  # the run has saved and counted this checkpoint
-            return Path(output_dir or self.project_dir)
+        project = self.project_configuration
+        is_numbered = project.automatic_checkpoint_naming
+        should_save = self._should_save()
         if is_numbered:
             parent = Path(self.project_dir, "checkpoints")
-            if only_main_comes_to(sys._getframe()):  # an earlier main worker may have counted
-                number = max([number, *(one + 1 for one in _checkpoints(parent))])
-            output_dir = parent / f"checkpoint_{number}"
-        project.automatic_checkpoint_naming = False
-        self._write("save_state", output_dir, lambda new: save(new, *arguments, **options))
-        project.automatic_checkpoint_naming = is_numbered
-        project.iteration = number + 1
-        if self._run is not None:
-            self._run._phase["saved"] = project.iteration
-        if is_numbered and project.total_limit and self.is_main_process:
-            for old in _checkpoints(parent)[: -project.total_limit]:
-                files.remove(parent / f"checkpoint_{old}")
+            if should_save and (numbers := _checkpoint_numbers(parent)):
+                # An earlier main worker may have counted alone, and `load_state` takes the highest.
+                project.iteration = max(project.iteration, numbers[-1] + 1)
+            output_dir = parent / f"checkpoint_{project.iteration}"
+        if not should_save:
+            project.iteration += 1
+            return Path(output_dir)
+        project.automatic_checkpoint_naming = False  # or accelerate would ignore the directory
+        try:
+            with _writing(Path(output_dir)) as new:
+                super().save_state(new, *arguments, **options)
+        finally:
+            project.automatic_checkpoint_naming = is_numbered
+        if is_numbered and project.total_limit:
+            for number in _checkpoint_numbers(parent)[: -project.total_limit]:
+                files.remove(parent / f"checkpoint_{number}")
         return Path(output_dir)
 
-    def _write(self, label: str, directory: Any, write: Callable[[Path], object]) -> None:
-        """Let the main worker write files. If all workers come here, its successor makes up for it."""
-
-        def work() -> None:
-            # A new directory appears as a whole. An existing one keeps its other files.
-            is_new = not (target := Path(directory)).exists()
-            with files.staged(target.parent if is_new else target) as new:
-                write(new / target.name if is_new else new)
-
-        if self._run is not None and not only_main_comes_to(sys._getframe()):
-            self._run._require_whole_step(f"accelerator.{label}()")
-            if not self._run._script.is_catching_up:  # else the run has written these files
-                files.in_main_worker(self._run._script, f"accelerator.{label}()", work)
-        elif self.is_main_process:
-            work()
+    def _should_save(self) -> bool:
+        self._refuse_in_microbatch("save")
+        return self._read_is_main()
 
     def load_state(self, *arguments: Any, **options: Any) -> None:
         """Load accelerate's checkpoint in every worker, once the main worker has finished saving."""
-        self._exchange("load_state")
+        self.wait_for_everyone()
         super().load_state(*arguments, **options)
 
-    def _note_loaded(self, models: Any, directory: str) -> None:
-        if self._run is None:
-            self._loaded = Path(directory).name
+
+def _is_prepared(loader: Any) -> bool:
+    return hasattr(loader, "base_dataloader")
 
 
-class _Loader:
-    """A prepared loader. Any other loop than the training loop gets accelerate's own batches."""
+def _only_if(condition: IsMain, function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def guarded(*arguments: Any, **options: Any) -> Any:
+        return function(*arguments, **options) if condition else None
 
-    def __init__(self, owner: Accelerator, prepared: Any, number: int, skipped: int = 0) -> None:
-        self._owner, self._prepared, self._number, self._skipped = owner, prepared, number, skipped
-        self._epoch: int | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_prepared"), name)
-
-    def __len__(self) -> int:
-        return len(self._prepared) - self._skipped
-
-    def __iter__(self) -> Iterator[Any]:
-        frame = sys._getframe(1)
-        while not (loop := find_loop(frame)) and frame.f_code.co_flags & inspect.CO_GENERATOR:
-            frame = cast(FrameType, frame.f_back)  # past a progress bar
-        if loop:
-            yield from self._owner._train(self, loop)
-        else:
-            yield from islice(self._prepared, self._skipped, None)
-
-    def set_epoch(self, epoch: int) -> None:
-        """Set the epoch that the sampler and the dataset are told in the next pass."""
-        self._epoch = epoch
-        self._prepared.set_epoch(epoch)
-
-    def _place(self, batch: Any) -> Any:
-        # The loader that accelerate makes for a stream has no device of its own.
-        device = getattr(self._prepared, "device", self._owner.device)
-        return send_to_device(batch, device, self._owner.non_blocking) if device else batch
+    return guarded
 
 
-def _enumerations() -> list[Any]:
-    """Return each ``enumerate`` around the running loader, and refuse all else that counts items."""
-    with contextlib.suppress(UserError):
-        if zip not in map(type, wrappers := advance_counters(object(), 0)):
-            return [one for one in wrappers if type(one) is enumerate]
-    raise UserError(
-        "the training loop gets microbatches, so put only enumerate() or tqdm() around its loader: "
-        "instead of zip(), islice() or cycle(), combine the datasets, or use `break`"
-    )
+@contextlib.contextmanager
+def _writing(directory: Path) -> Iterator[Path]:
+    """Yield a stand-in for a directory. A new one appears whole, and an old one keeps its other files."""
+    if directory.exists():
+        with files.staged(directory) as new:
+            yield new
+    else:
+        with files.staged(directory.parent) as new:
+            yield new / directory.name
 
 
-def _is_gated(value: object) -> bool:
-    """Return True if an object waits for ``sync_gradients`` by itself, or only shows the progress."""
-    if isinstance(value, AcceleratedScheduler):
-        return bool(value.step_with_optimizer)
-    is_bar = any(cls.__name__ == "tqdm" for cls in type(value).__mro__)
-    return is_bar or isinstance(value, Accelerator | AcceleratedOptimizer)
-
-
-def _checkpoints(parent: Path) -> list[int]:
+def _checkpoint_numbers(parent: Path) -> list[int]:
     return sorted(int(path.name.rpartition("_")[2]) for path in parent.glob("checkpoint_*[0-9]"))
