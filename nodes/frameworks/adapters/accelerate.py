@@ -168,7 +168,7 @@ class Accelerator(accelerate.Accelerator):
             microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
         )
         self._run._splits_batches = not accumulates
-        self._run.SWITCH = True
+        self._run._falls_back_to_whole_batches = True
         return self._run
 
     # The training loop

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -22,10 +21,10 @@ from tests.harness.scripts import SavingGroup, new_script, script_with, train, t
 from tests.integration.frameworks import accelerate_patterns
 from tests.integration.frameworks.accelerate_patterns import (
     PATTERNS,
+    Plain,
     execute,
     loader,
     mlp,
-    plain,
     reset,
 )
 
@@ -53,9 +52,8 @@ def script(tmp_path: Path) -> Iterator[None]:
 
 
 def alone(name: str, group: SavingGroup | None = None) -> Any:
-    """Run a pattern in a thread, so that the test's own variables are not part of its state."""
-    with new_script(group), ThreadPoolExecutor(1) as pool:
-        return pool.submit(execute, name).result()
+    with new_script(group):
+        return execute(name)
 
 
 def results(directory: Path, name: str) -> list[Any]:
@@ -74,7 +72,7 @@ def prepared(**options: Any) -> Any:
 @pytest.mark.parametrize("name", PATTERNS)
 def test_a_pattern_gives_the_result_of_accelerate(name: str) -> None:
     tolerance = 0.01 if name == "bfloat16" else 1e-5
-    torch.testing.assert_close(alone(name), execute(name, plain), rtol=tolerance, atol=tolerance)
+    torch.testing.assert_close(alone(name), execute(name, Plain), rtol=tolerance, atol=tolerance)
 
 
 @pytest.mark.parametrize("name", PATTERNS)
@@ -91,8 +89,8 @@ def test_a_worker_that_starts_at_a_boundary_ends_with_the_same_bits(
 
 def test_a_worker_that_starts_in_the_last_phase_skips_the_earlier_ones(tmp_path: Path) -> None:
     def phases(group: SavingGroup) -> Any:
-        with new_script(group), ThreadPoolExecutor(1) as pool:
-            return list(pool.map(execute, PATTERNS))[-1]
+        with new_script(group):
+            return [execute(name) for name in PATTERNS][-1]
 
     expected = phases(group := SavingGroup(tmp_path, every=5))
     torch.testing.assert_close(phases(SavingGroup(start=group.saved[-1])), expected, rtol=0, atol=0)
@@ -102,7 +100,7 @@ def test_a_worker_that_starts_in_the_last_phase_skips_the_earlier_ones(tmp_path:
 def references(tmp_path_factory: pytest.TempPathFactory) -> tuple[Any, Path, list[str]]:
     """The result and the output directory of "saving" in one process, and accelerate's own files."""
     with contextlib.chdir(tmp_path_factory.mktemp("plain")):
-        execute("saving", plain)
+        execute("saving", Plain)
         names = files(Path("output"))
     with contextlib.chdir(directory := tmp_path_factory.mktemp("alone")), one_thread():
         return alone("saving"), directory / "output", names
@@ -113,7 +111,8 @@ def check_saving(directory: Path, references: tuple[Any, Path, list[str]]) -> No
     found = results(directory, "saving")
     torch.testing.assert_close(found, [expected] * len(found), rtol=0, atol=0)
     assert found[0][0]["visits"].tolist() == [5 / 16] * 160
-    assert (directory / "output/steps").read_text().split() == [str(i) for i in range(1, 51)]
+    assert (directory / "output/steps").read_text().split()[-1] == "49"
+    assert (directory / "output/result").read_text() == "7.0 50"
     assert files(directory / "output") == names
     for name in (name for name in names if name.endswith(".safetensors")):
         weights = [load_file(one / name) for one in (directory / "output", output)]
@@ -121,202 +120,186 @@ def check_saving(directory: Path, references: tuple[Any, Path, list[str]]) -> No
 
 
 @pytest.mark.usefixtures("no_orphans")
-def test_three_workers_have_the_bits_of_one_also_after_kills_in_a_step_and_in_saving(
+def test_main_loads_the_weights_and_main_only_average_and_all_patterns_on_three_workers(
     tmp_path: Path, references: Any
 ) -> None:
-    """Most patterns have two microbatches, so one worker has none."""
+    """The main worker is killed. Most patterns have two microbatches, so one worker has none."""
     (tmp_path / "kill_in_step_42").touch()
-    (tmp_path / "kill_while_saving_46").touch()
-    train(tmp_path, "--workers", "3", "--shards", "1", str(SCRIPT), *PATTERNS, "saving")
+    train(tmp_path, "--workers", "3", "--shards", "1", str(SCRIPT), "saving", *PATTERNS)
     assert not list(tmp_path.glob("kill_*"))
     check_saving(tmp_path, references)
     for name in PATTERNS:
+        found = results(tmp_path, name)
+        assert len(found) >= 2
         torch.testing.assert_close(
-            results(tmp_path, name), [alone(name)] * 3, rtol=0, atol=0, msg=f"{name}: {{}}".format
+            found, [alone(name)] * len(found), rtol=0, atol=0, msg=f"{name}: {{}}".format
         )
 
 
-@pytest.mark.long  # the previous test kills workers, and test_torch_runs.py joins and resumes
+@pytest.mark.long  # the rollback at a barrier is also tested with NumPy scripts
+@pytest.mark.usefixtures("no_orphans")
+def test_a_checkpoint_before_a_barrier_is_written_although_its_writer_dies(
+    tmp_path: Path, references: Any
+) -> None:
+    (tmp_path / "kill_while_saving_50").touch()
+    train(tmp_path, "--workers", "2", "--shards", "1", str(SCRIPT), "saving")
+    assert not list(tmp_path.glob("kill_*"))
+    check_saving(tmp_path, references)
+
+
+@pytest.mark.long  # an earlier test kills workers, and test_torch_runs.py joins and resumes
 @pytest.mark.usefixtures("no_orphans")
 def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(
     tmp_path: Path, references: Any
 ) -> None:
     result = train_with_faults(tmp_path, SCRIPT, "saving")
     assert (result["steps"], result["examples"]) == (50, 800)
-    assert (tmp_path / "set_up").read_text().split() == ["once"] * 2  # the run, and the resumed one
     check_saving(tmp_path, references)
 
 
-def test_objects_of_a_plain_accelerator_train_in_the_loop_of_paramserver_torch(
+def test_a_plain_accelerate_loader_trains_in_the_loop_of_paramserver_torch(
     tmp_path: Path,
 ) -> None:
     def fit(*, wrapped: bool, group: SavingGroup) -> Any:
         torch.manual_seed(0)
         model = mlp()
         objects = model, SGD(model.parameters(), 0.1), loader()
-        model, optimizer, data = plain(cpu=True).prepare(*objects) if wrapped else objects
+        model, optimizer, data = Plain(cpu=True).prepare(*objects) if wrapped else objects
         with new_script(group):
             run = paramserver.torch.prepare(model, optimizer, microbatches=2)
             for _ in run.epochs(2):
                 for batch in run.steps(data):
                     optimizer.zero_grad()
                     for x, y in batch:
-                        run.backward(cross_entropy(model(x), y))
+                        run.backward(cross_entropy(model(x), y), weight=(y >= 0).sum())
                     optimizer.step()
         return model.state_dict()
 
-    with ThreadPoolExecutor(1) as pool:
-        expected = pool.submit(fit, wrapped=False, group=SavingGroup()).result()
-        found = pool.submit(fit, wrapped=True, group=(group := SavingGroup(tmp_path))).result()
-        joined = pool.submit(fit, wrapped=True, group=SavingGroup(start=group.saved[7])).result()
+    expected = fit(wrapped=False, group=SavingGroup())
+    found = fit(wrapped=True, group=(group := SavingGroup(tmp_path)))
+    joined = fit(wrapped=True, group=SavingGroup(start=group.saved[7]))
     torch.testing.assert_close([found, joined], [expected] * 2, rtol=0, atol=0)
 
 
 def test_the_step_has_the_loss_and_the_metrics_of_all_its_batches() -> None:
     accelerator, model, _, data = prepared(gradient_accumulation_steps=5)
-    for x, y in data:
-        with accelerator.accumulate(model):
+    assert len(accelerator.steps(data)) == 1
+    for step in accelerator.steps(data):
+        for x, y in step:
             accelerator.run.log(first=x[:, 0].mean())
             accelerator.backward(cross_entropy(model(x), y) * 0 + 3)
-    assert (accelerator.batch.size, accelerator.batch.loss) == (41, pytest.approx(3))
+    assert (step.size, step.loss) == (41, pytest.approx(3))
     first = data.dataset.tensors[0][:, 0].mean().item()
-    assert accelerator.batch.metrics["first"] == pytest.approx(first, abs=1e-6)
+    assert step.metrics["first"] == pytest.approx(first, abs=1e-6)
+
+
+def test_microbatches_are_on_the_device_of_their_loader() -> None:
+    accelerator, model, _, data = prepared()
+    data.device = torch.device("meta")
+    devices = set()
+    for step in accelerator.steps(data):
+        for x, _ in step:
+            devices.add(x.device.type)
+            accelerator.backward(model(torch.ones(6)).mean())
+    assert devices == {"meta"}
 
 
 def test_a_script_resumes_from_its_own_checkpoint(tmp_path: Path) -> None:
-    def fit(directory: str | None, group: SavingGroup) -> Any:
+    def fit(done: int, group: SavingGroup) -> Any:
         torch.manual_seed(0)
         with new_script(group):
             accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=2), mlp()
             model, optimizer, data = accelerator.prepare(
                 model, SGD(model.parameters(), 0.1, 0.9), loader(shuffle=False)
             )
-            if directory:
-                accelerator.load_state(directory)
-                data = accelerator.skip_first_batches(data, 2)
-            for step, (x, y) in enumerate(data):
-                with accelerator.accumulate(model):
-                    accelerator.backward(cross_entropy(model(x), y))
-                    optimizer.step()
-                    optimizer.zero_grad()
-                if accelerator.sync_gradients and accelerator.is_main_process and not directory:
-                    accelerator.save_state(f"batch_{step}")
-        return model.state_dict()
-
-    with ThreadPoolExecutor(1) as pool:
-        expected = pool.submit(fit, None, SavingGroup()).result()
-        found = pool.submit(fit, "batch_1", group := SavingGroup(tmp_path)).result()
-        joined = pool.submit(fit, "batch_1", SavingGroup(start=group.saved[1])).result()
-        torch.testing.assert_close([found, joined], [expected] * 2, rtol=0, atol=0)
-        with pytest.raises(UserError, match=r"'batch_3', but the run began with 'batch_1'"):
-            pool.submit(fit, "batch_3", SavingGroup(start=group.saved[1])).result()
-
-
-def test_a_loop_is_checked_before_its_first_step() -> None:
-    accelerator, model, optimizer, data = prepared()
-    unprepared, total_loss = torch.optim.lr_scheduler.StepLR(optimizer, 1), 0.0
-    with pytest.raises(UserError, match=r"`total_loss`.*unprepared.step\(\) under"):  # noqa: PT012
-        for x, y in data:
-            loss = cross_entropy(model(x), y)
-            total_loss += loss.item()
-            accelerator.backward(loss)
-            optimizer.step()
-            unprepared.step()
-    assert total_loss == 0
-
-
-def test_a_function_that_adds_up_microbatches_is_refused() -> None:
-    accelerator, model, _, data = prepared()
-    seen = []
-
-    def loss_of(x: Any) -> Any:
-        seen.append(len(x))
-        return model(x).mean()
-
-    with pytest.raises(UserError, match=r"`seen`.* only seen this worker's"):  # noqa: PT012
-        for x, _ in data:
-            accelerator.backward(loss_of(x))
-
-
-def test_a_method_that_counts_microbatches_is_refused() -> None:
-    accelerator, model, _, data = prepared()
-
-    class Annealing:
-        calls = 0
-
-        def loss_of(self, x: Any) -> Any:
-            self.calls += 1
-            return model(x).mean() / self.calls
-
-        def train(self) -> None:
-            for _ in range(2):
-                for x, _ in data:
-                    accelerator.backward(type(self).loss_of(self, x))  # hidden from the source
-
-    with pytest.raises(UserError, match=r"each microbatch changes self\.calls"):
-        Annealing().train()
-
-
-def test_a_backward_pass_that_the_check_cannot_see_is_refused() -> None:
-    accelerator, model, _, data = prepared()
-
-    def step(x: Any, y: Any) -> None:
-        accelerator.backward(cross_entropy(model(x), y))
-
-    with pytest.raises(UserError, match="in the body of a `for` loop"):  # noqa: PT012
-        for batch in data:
-            step(*batch)
-
-
-def test_a_batch_without_a_backward_pass_is_refused() -> None:
-    accelerator, model, _, data = prepared()
-    with pytest.raises(UserError, match="for every batch"):  # noqa: PT012
-        for x, y in data:
-            if len(x) > 100:
-                accelerator.backward(cross_entropy(model(x), y))
-
-
-@pytest.mark.parametrize(
-    "wrap", [lambda data: islice(data, 2), lambda data: zip(data, range(9), strict=False)]
-)
-def test_an_iterator_that_would_count_microbatches_is_refused(wrap: Any) -> None:
-    accelerator, model, _, data = prepared()
-    with pytest.raises(UserError, match=r"only enumerate\(\) or tqdm\(\)"):  # noqa: PT012
-        for batch in wrap(data):
-            accelerator.backward(model(batch).mean())
-
-
-def test_gathering_a_part_of_a_batch_is_refused() -> None:
-    accelerator, model, _, data = prepared()
-    with pytest.raises(UserError, match=r"gather\(\) would get only a part"):  # noqa: PT012
-        for x, _ in data:
-            negatives = accelerator.gather_for_metrics(x)
-            accelerator.backward(model(x - negatives).mean())
-
-
-def test_local_steps_of_a_sole_worker_see_the_loss_of_the_last_round() -> None:
-    with script_with("mode=diloco", "train.local_steps=2"):
-        accelerator, model, optimizer, data = prepared(gradient_accumulation_steps=2)
-        for x, y in data:
-            with accelerator.accumulate(model):
-                loss = cross_entropy(model(x), y)
-                accelerator.backward(loss)
+            if done:
+                accelerator.load_state(f"step_{done}")
+                data = accelerator.skip_first_batches(data, 2 * done)
+            for step in accelerator.steps(data):
+                for x, y in step:
+                    accelerator.backward(cross_entropy(model(x), y) * (step.index + 1))
                 optimizer.step()
                 optimizer.zero_grad()
+                if accelerator.is_main_process:
+                    accelerator.save_state(f"step_{step.index + 1}")
+        return model.state_dict()
+
+    expected = fit(0, SavingGroup())
+    found = [fit(1, group := SavingGroup(tmp_path))]
+    # A joining worker may also find a later checkpoint than the run did, or one that is too late.
+    found += [fit(done, SavingGroup(start=group.saved[1])) for done in (1, 2)]
+    torch.testing.assert_close(found, [expected] * 3, rtol=0, atol=0)
+    with pytest.raises(UserError):
+        fit(3, SavingGroup(start=group.saved[1]))
+
+
+@pytest.mark.parametrize("accumulates", [False, True])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_flat_loop_is_told_what_to_change(accumulates: bool, has_run: bool) -> None:
+    accelerator, model, _, data = prepared()
+    if has_run:
+        accelerator.run.epochs(1)
+    x, y = next(iter(data))
+    with (
+        pytest.raises(UserError, match=r"accelerator.steps\(loader\).*for batch in step"),
+        accelerator.accumulate(model) if accumulates else contextlib.nullcontext(),
+    ):
+        accelerator.backward(cross_entropy(model(x), y))
+
+
+@pytest.mark.parametrize("name", ["step", "clip", "log", "save", "wait", "check_trigger"])
+def test_what_belongs_to_a_step_is_refused_in_a_microbatch(name: str) -> None:
+    accelerator, model, optimizer, data = prepared()
+    actions = {
+        "step": optimizer.step,
+        "clip": lambda: accelerator.clip_grad_norm_(model.parameters(), 1.0),
+        "log": lambda: accelerator.log({}),
+        "save": lambda: accelerator.save_state("saved"),
+        "wait": accelerator.wait_for_everyone,
+        "check_trigger": accelerator.check_trigger,
+    }
+    with pytest.raises(UserError, match=f"{name}.* after"):  # noqa: PT012
+        for step in accelerator.steps(data):
+            for x, _ in step:
+                accelerator.backward(model(x).mean())
+                actions[name]()
+
+
+@pytest.mark.parametrize("flag", ["is_main_process", "is_local_main_process"])
+def test_only_the_scripts_own_read_makes_a_successor_repeat_the_set_up(flag: str) -> None:
+    group = SavingGroup()
+    with new_script(group), mock.patch.object(group, "require_main_setup") as require:
+        accelerator, *_ = prepared()
+        accelerator.init_trackers("test")
+        accelerator.log({})
+        accelerator.print()
+        require.assert_not_called()
+        assert getattr(accelerator, flag)
+        require.assert_called()
+
+
+def test_a_loss_that_is_no_mean_keeps_its_batches_whole() -> None:
+    group = SavingGroup()
+    group.microbatches = 3
+    torch.testing.assert_close(
+        alone("in_batch_negatives", group), execute("in_batch_negatives", Plain)
+    )
+
+
+def test_a_sole_worker_takes_local_steps() -> None:
+    with script_with("mode=diloco", "train.local_steps=2"):
+        accelerator, model, optimizer, data = prepared(gradient_accumulation_steps=2)
+        for step in accelerator.steps(data):
+            for x, y in step:
+                accelerator.backward(cross_entropy(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
     assert accelerator.run.step == 3
-    assert loss.item() == pytest.approx(2 * accelerator.batch.loss.item())
 
 
 def test_validation_can_be_shared() -> None:
     accelerator, _, _, data = prepared()
     assert accelerator.run.evaluate(data, lambda batch: len(batch[0])) == [9, 9, 9, 9, 5]
-
-
-def test_a_summed_loss_is_refused() -> None:
-    accelerator, model, _, data = prepared(microbatches=2)
-    with pytest.raises(UserError, match='reduction="sum"'):  # noqa: PT012
-        for x, _ in data:
-            accelerator.backward(model(x).square().sum())
 
 
 @pytest.mark.parametrize(
