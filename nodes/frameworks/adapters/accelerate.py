@@ -33,6 +33,14 @@ _PORT_THE_LOOP = (
     "accelerator.backward() in `for batch in step:` instead of `with accelerator.accumulate():`, and "
     "leave optimizer.step() and all the rest after that inner loop"
 )
+_SPLIT_REMEDY = (
+    'give accelerator.backward() the weight= of a mean over tokens, or reduction="sum" with a sum; or '
+    "set gradient_accumulation_steps, so that several workers get whole batches"
+)
+_REPEAT_REMEDY = (
+    "pass the random generators and the modules that the loop uses to accelerator.register(), and "
+    "update running values after the loop"
+)
 _set_up = contextlib.ExitStack()
 """Holds back the other workers of this machine until the first one has set up its training."""
 
@@ -60,6 +68,11 @@ def _is_first_on_host() -> bool:
     if not is_first:
         _set_up.close()
     return is_first
+
+
+class _IsLocalMain(IsMain):
+    def __bool__(self) -> bool:
+        return super().__bool__() or (not self._script.has_joined and _is_first_on_host())
 
 
 class _LoaderEpochs:
@@ -132,8 +145,8 @@ class Accelerator(accelerate.Accelerator):
         self._skipping = weakref.WeakKeyDictionary[Any, tuple[Any, int]]()
         self._in_step = False
         self._init_trackers: Callable[[], None] | None = None
+        self._script.begin_setup()
         if not self._script.has_joined:
-            self._script.group.claim_main()
             _is_first_on_host()
 
     def register(self, *objects: Any) -> None:
@@ -169,6 +182,8 @@ class Accelerator(accelerate.Accelerator):
         )
         self._run._splits_batches = not accumulates
         self._run._falls_back_to_whole_batches = True
+        self._run._split_remedy = _SPLIT_REMEDY
+        self._run._repeat_remedy = _REPEAT_REMEDY
         return self._run
 
     # The training loop
@@ -206,7 +221,7 @@ class Accelerator(accelerate.Accelerator):
             device = getattr(loader, "device", self.device)  # a stream's loader has none of its own
         for step in steps:
             if device is not None:
-                step.to_device = lambda batch: send_to_device(batch, device, self.non_blocking)
+                step.map(lambda batch: send_to_device(batch, device, self.non_blocking))
             self._in_step = True
             try:
                 yield step
@@ -264,25 +279,12 @@ class Accelerator(accelerate.Accelerator):
     @property
     def is_main_process(self) -> IsMain:
         """Like ``run.is_main``, but also before the run has begun."""
-        return IsMain(self._read_is_main)
+        return IsMain(self._script)
 
     @property
     def is_local_main_process(self) -> IsMain:
         """Like `is_main_process`. During the set-up, it is also true in each machine's first worker."""
-        return IsMain(self._read_is_local_main)
-
-    def _is_main(self) -> bool:
-        script = self._script
-        return script.is_main if script.has_joined else script.group.claim_main()
-
-    def _read_is_main(self) -> bool:
-        """Return `_is_main` for code of the script, which the other workers then skip."""
-        if self._run is None:
-            self._script.group.require_main_setup()
-        return self._script.read_is_main() if self._script.has_joined else self._is_main()
-
-    def _read_is_local_main(self) -> bool:
-        return self._read_is_main() or (not self._script.has_joined and _is_first_on_host())
+        return _IsLocalMain(self._script)
 
     def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return a function that calls ``function`` only if `is_main_process`."""
@@ -297,9 +299,7 @@ class Accelerator(accelerate.Accelerator):
     def wait_for_everyone(self) -> None:
         """Wait as ``run.barrier`` does. During the set-up, the main worker is ahead anyway."""
         self._refuse_in_microbatch("wait for the other workers")
-        if self._run is not None:
-            self._run.barrier()
-        elif self._script.has_joined:
+        if self._script.has_joined:
             self._script.barrier()
 
     def set_trigger(self) -> None:
@@ -324,7 +324,7 @@ class Accelerator(accelerate.Accelerator):
         self._start_trackers()
 
     def _start_trackers(self) -> None:
-        if self._init_trackers is not None and self._is_main():
+        if self._init_trackers is not None and self._script.is_main:
             self._init_trackers()
             self._init_trackers = None
 
@@ -337,7 +337,7 @@ class Accelerator(accelerate.Accelerator):
         """Pass values to the main worker's trackers."""
         self._refuse_in_microbatch("pass step.loss or step.metrics to accelerator.log()")
         self._start_trackers()
-        if self._is_main():
+        if self._script.is_main:
             super().log(*arguments, **options)
 
     # Files. A script may call these methods in all workers or in the main one alone, so they are no
@@ -386,7 +386,7 @@ class Accelerator(accelerate.Accelerator):
 
     def _should_save(self) -> bool:
         self._refuse_in_microbatch("save")
-        return self._read_is_main()
+        return self._script.read_is_main()
 
     def load_state(self, *arguments: Any, **options: Any) -> None:
         """Load accelerate's checkpoint in every worker, once the main worker has finished saving."""

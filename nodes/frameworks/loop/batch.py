@@ -111,6 +111,11 @@ class Batch:
             frame = frame.f_back
         return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
 
+    def map(self, function: Callable[[Any], Any]) -> None:
+        """Pass each microbatch through a function, as an adapter does to move it to its device."""
+        load = self._body.load
+        self._body.load = lambda part: function(load(part))
+
     def microbatches(self, place: str) -> Iterator[Any]:
         """Yield the probes of any check that is due, and then this worker's microbatches.
 

@@ -177,6 +177,23 @@ class Script:
         """False if the state that this worker is going to load is from before or after the loops."""
         return self._snapshot is None or bool(self._snapshot.loop["in_loop"])
 
+    @property
+    def has_joined(self) -> bool:
+        """True from the first call of ``prepare``."""
+        return self._position is not None
+
+    def begin_setup(self) -> None:
+        """Begin a set-up ahead of ``prepare``, for a library whose scripts read ``is_main`` there."""
+        if not self.has_joined:
+            self._group.claim_main()
+        elif len(self.loops) == 1:
+            self._enter_setup((self.loops[0].children,))
+
+    def _enter_setup(self, phase: Position) -> None:
+        """Let a successor that catches up run the set-up of the latest phase as the main worker."""
+        self.main.in_setup = True
+        self.main.is_repeating &= phase != max(self.progress.phases)
+
     def prepare(
         self, objects: Sequence[object], description: Description, phase: dict[str, Any]
     ) -> dict[str, Any]:
@@ -198,8 +215,7 @@ class Script:
         position = self._phase_position = self._next_position()
         phases = self.progress.phases
         phase = phases.setdefault(position, phase | {"seeds": self.generators.new_seeds()})
-        self.main.in_setup = True
-        self.main.is_repeating &= position != max(phases)
+        self._enter_setup(position)
         if self._snapshot is not None and position != self._target:
             self.state.load(self._snapshot, final=False)
         if is_first:

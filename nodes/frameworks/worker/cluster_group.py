@@ -70,7 +70,7 @@ class ClusterGroup:
     @property
     def is_main(self) -> bool:
         """See `Group.is_main`."""
-        return self._replica.is_main
+        return self._replica.is_main if self.joined else bool(self._worker.has_claim)
 
     @property
     def name(self) -> str:

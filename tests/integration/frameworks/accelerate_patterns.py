@@ -107,6 +107,7 @@ def accumulation_by_hand(accelerator: Any) -> Any:
     model, optimizer, train, held_out, scheduler = accelerator.prepare(
         model, optimizer, loader(), loader(shuffle=False), scheduler
     )
+    gathered: list[Any] = []
     for _ in accelerator.run.epochs(3):
         model.train()
         for step in accelerator.steps(train):
@@ -117,11 +118,11 @@ def accumulation_by_hand(accelerator: Any) -> Any:
                 scheduler.step()
                 optimizer.zero_grad()
         model.eval()
-        accelerator.run.state.gathered = gathered = []
+        gathered = []
         for x, _ in held_out:
             with torch.no_grad():
                 gathered.append(accelerator.gather_for_metrics(model(x)))
-    return model.state_dict(), torch.cat(accelerator.run.state.gathered)
+    return model.state_dict(), gathered
 
 
 @pattern

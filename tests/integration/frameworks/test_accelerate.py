@@ -125,14 +125,12 @@ def test_main_loads_the_weights_and_main_only_average_and_all_patterns_on_three_
 ) -> None:
     """The main worker is killed. Most patterns have two microbatches, so one worker has none."""
     (tmp_path / "kill_in_step_42").touch()
-    train(tmp_path, "--workers", "3", "--shards", "1", str(SCRIPT), "saving", *PATTERNS)
+    train(tmp_path, "--workers", "3", "--shards", "1", str(SCRIPT), *PATTERNS, "saving")
     assert not list(tmp_path.glob("kill_*"))
     check_saving(tmp_path, references)
     for name in PATTERNS:
-        found = results(tmp_path, name)
-        assert len(found) >= 2
         torch.testing.assert_close(
-            found, [alone(name)] * len(found), rtol=0, atol=0, msg=f"{name}: {{}}".format
+            results(tmp_path, name), [alone(name)] * 3, rtol=0, atol=0, msg=f"{name}: {{}}".format
         )
 
 
@@ -226,11 +224,9 @@ def test_a_script_resumes_from_its_own_checkpoint(tmp_path: Path) -> None:
 
     expected = fit(0, SavingGroup())
     found = [fit(1, group := SavingGroup(tmp_path))]
-    # A joining worker may also find a later checkpoint than the run did, or one that is too late.
-    found += [fit(done, SavingGroup(start=group.saved[1])) for done in (1, 2)]
-    torch.testing.assert_close(found, [expected] * 3, rtol=0, atol=0)
-    with pytest.raises(UserError):
-        fit(3, SavingGroup(start=group.saved[1]))
+    # A joining worker may also find a later checkpoint than the run did.
+    found += [fit(done, SavingGroup(start=group.saved[1])) for done in (1, 2, 3)]
+    torch.testing.assert_close(found, [expected] * 4, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("accumulates", [False, True])
