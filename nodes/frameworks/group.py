@@ -65,7 +65,10 @@ class Group(Protocol):
 
     @property
     def is_main(self) -> bool:
-        """True in at most one worker. The value changes only during a call of another method."""
+        """True in at most one worker. The value changes only during a call of another method.
+
+        Before `join`, it is the result of `claim_main`.
+        """
 
     @property
     def name(self) -> str:

@@ -261,7 +261,7 @@ class Batch:
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
-        return self._examples.load(part)
+        return self._body.load(part)
 
     def add_up(self, count: Callable[[Any], int]) -> int:
         """Return the sum of a count over the step's microbatches, such as the number of their tokens.
