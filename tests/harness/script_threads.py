@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -57,7 +59,7 @@ class Threads:
                     self.turn.notify_all()
 
         with (
-            mock.patch("nodes.frameworks.loop.base.script_of", lambda one: local.script_of(one)),
+            contextlib.ExitStack() as patches,
             mock.patch(
                 "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
             ),
@@ -65,6 +67,10 @@ class Threads:
             mock.patch("nodes.frameworks.loop.script.LocalGroup", type("Alone", (LocalGroup,), {})),
             ThreadPoolExecutor(len(self.workers)) as pool,
         ):
+            for path, module in list(sys.modules.items()):
+                if path.startswith("nodes.frameworks.") and "script_of" in vars(module):
+                    patch = mock.patch.object(module, "script_of", lambda one: local.script_of(one))
+                    patches.enter_context(patch)
             return {name: pool.submit(work, name) for name in self.workers}
 
     def wait(self, condition: Callable[[], object]) -> None:

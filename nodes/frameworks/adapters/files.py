@@ -7,7 +7,7 @@ import hashlib
 import io
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import xxhash
@@ -24,17 +24,17 @@ def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> No
     """Call ``work`` in the main worker, and again in its successor if that worker fails meanwhile.
 
     All workers must call this function at the same place, which ``label`` names. They return once the
-    work is done. It does not advance the random generators that they share.
+    work is done. While there is no main worker, the oldest one does it. The work does not advance the
+    random generators that they share.
     """
-    is_done = False
-    while True:
-        if script.is_main:
-            generators = script.generators.get()
-            work()
-            script.generators.set(generators)
-            is_done = True
-        if any(script.exchange(label, is_done).values()):
-            return
+
+    def produce() -> bytes:
+        generators = script.generators.get()
+        work()
+        script.generators.set(generators)
+        return b""
+
+    script.main.from_main(label, produce)
 
 
 def copy_to_all_hosts(script: Script, path: Path) -> None:
@@ -46,7 +46,8 @@ def copy_to_all_hosts(script: Script, path: Path) -> None:
     label, token = f"the copying of {path.name}", os.urandom(8)
     with path.open("rb") if path.is_file() else io.BytesIO() as file:
         own = hashlib.file_digest(file, xxhash.xxh3_128).digest(), file.seek(0, os.SEEK_END)
-        notes = script.exchange(label, (token, own)).values()
+        workers = script.exchange(label, (script.is_main, token, own)).values()
+        notes = [note[1:] for note in sorted(workers, key=lambda note: not note[0])]
         source, wanted = next((note for note in notes if note[1][1]), (token, own))
         if all(found == wanted for _, found in notes):
             return
@@ -63,11 +64,15 @@ def copy_to_all_hosts(script: Script, path: Path) -> None:
 
 
 @contextlib.contextmanager
-def staged(directory: str | os.PathLike[str]) -> Iterator[Path]:
-    """Yield an empty directory, whose entries are moved to ``directory`` once the block has succeeded.
+def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) -> Iterator[Path]:
+    """Yield a new directory, whose entries are moved to ``directory`` once the block has succeeded.
 
     Each file or subdirectory appears there complete, and replaces any other of its name. What a killed
     worker has left behind is deleted, so only the main worker may call this function.
+
+    Args:
+        directory: Where the entries appear.
+        updated: The names of the files to which the block adds. It gets copies of them.
 
     Raises:
         NotReady: Another worker has become the main one, while this one was frozen.
@@ -80,6 +85,9 @@ def staged(directory: str | os.PathLike[str]) -> Iterator[Path]:
         new, old = work / "new", work / "old"
         new.mkdir()
         old.mkdir()
+        for name in updated:
+            if (target / name).exists():
+                shutil.copy(target / name, new)
         yield new
         if not old.exists():  # the block may have created `new` again, without its first files
             raise NotReady(f"another worker has taken over the writing of {target}")

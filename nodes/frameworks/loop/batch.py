@@ -35,6 +35,9 @@ from paramserver.base import Span
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
+Count = Callable[[Any], Sequence[float]]
+"""Maps a collated microbatch to some numbers, such as that of its tokens."""
+
 MAX_TRIES = 4
 """How often a step is computed if its gradient is not finite, although each worker's own is."""
 _PARTLY_NAN = (
@@ -69,6 +72,7 @@ class Batch:
         sizes: The number of examples in each of the step's batches, of which there are several with
             ``run.steps(loader, accumulate=N)``.
         outputs: After a loop, what each of the step's microbatches has passed to ``run.output``.
+        counts: For each of the step's batches, the sums of the ``count`` of `microbatches`.
     """
 
     def __init__(
@@ -84,6 +88,7 @@ class Batch:
         self._body = Body(run, examples)
         self.sizes = self._body.sizes
         self.outputs: list[Any] = []
+        self.counts: list[list[float]] = []
         self._run, self._script, self._examples = run, run._script, examples
         self._compares_content = compares_content
         self._rounds = rounds
@@ -116,11 +121,12 @@ class Batch:
         load = self._body.load
         self._body.load = lambda part: function(load(part))
 
-    def microbatches(self, place: str) -> Iterator[Any]:
+    def microbatches(self, place: str, count: Count | None = None) -> Generator[Any]:
         """Yield the probes of any check that is due, and then this worker's microbatches.
 
         Args:
             place: Names the loop, such as "train.py:31".
+            count: If given, its sums are in `counts` before the first microbatch that is no probe.
         """
         run, self._metrics = self._run, None
         run._begin_microbatches(self._step)
@@ -133,6 +139,8 @@ class Batch:
         checks = LoopChecks(self._body, place, known)
         yield from checks.run_if_due()
         self._spans = run._spans(self.sizes)
+        if count is not None:  # only now, because the checks may change the parts and the workers
+            self.counts = self._add_up(count)
         parts, gradients, rounds = len(self._spans), run._gradients(), self._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
@@ -263,20 +271,23 @@ class Batch:
         """Return some of the step's examples, collated. The script may change them in place."""
         return self._body.load(part)
 
-    def add_up(self, count: Callable[[Any], int]) -> int:
-        """Return the sum of a count over the step's microbatches, such as the number of their tokens.
-
-        All workers must call this method, before the loop. Each of them loads only its own share.
-        """
-        run, spans = self._run, self._run._spans(self.sizes)
+    def _add_up(self, count: Count) -> list[list[float]]:
+        """Return the sums of a count over each batch. A worker loads only its own microbatches."""
+        run, framework = self._run, self._script.framework
         group = LocalGroup() if self._rounds else self._script.group
-        collective = group.begin(f"the count of step {self._step}", len(spans), ())
+        collective = group.begin(f"the count of step {self._step}", len(self._spans), ())
         while not isinstance(work := next_work(collective), Total):
-            pieces = [
-                run._pieces(self._step, span, self.sizes) for span in spans[work.start : work.stop]
-            ]
-            collective.finish([b"%d" % sum(map(count, map(self.load, own))) for own in pieces], 0)
-        return sum(int(bytes(part)) for part in work.parts)
+            notes = []
+            for span in self._spans[work.start : work.stop]:
+                pieces = run._pieces(self._step, span, self.sizes)
+                own = [(self._body.microbatch(one).batch, count(self.load(one))) for one in pieces]
+                notes.append(encode(own, framework))
+            collective.finish(notes, 0)
+        rows: list[list[Sequence[float]]] = [[] for _ in self.sizes]
+        for note in work.parts:
+            for batch, numbers in decode(note, framework):
+                rows[batch].append(numbers)
+        return [[math.fsum(column) for column in zip(*own, strict=True)] for own in rows]
 
 
 class _OnDevice:

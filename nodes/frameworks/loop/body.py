@@ -46,7 +46,8 @@ class Body:
         examples = part.stop - part.start
         number = min(bisect([*accumulate(self.sizes)], part.start), len(self.sizes) - 1)
         seed = self.run._seed(part.seed, self.run._passes)
-        return Microbatch(examples, seed, fraction=examples / max(self.sizes[number], 1), **fields)
+        fraction = examples / max(self.sizes[number], 1)
+        return Microbatch(examples, seed, batch=number, fraction=fraction, **fields)
 
     def execute(
         self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients

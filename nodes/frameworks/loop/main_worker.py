@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from nodes.frameworks.group import Group
 from nodes.frameworks.loop.workers import Workers, oldest
@@ -80,12 +80,15 @@ class MainWorker:
             )
         return data
 
-    def share_state(self) -> None:
-        """Give all workers the main worker's variables. Only those that differ are sent."""
+    def share_state(self, owners: Collection[object] | None = None) -> None:
+        """Give all workers the main worker's variables. Only those that differ are sent.
+
+        If ``owners`` is given, only the attributes of those plain objects are shared.
+        """
         workers, state, label = self._workers, self._state, "the sharing of run.state"
         if workers.is_alone:
             return
-        own = {k: v for k, v in state.variable_checksums().items() if k not in self.private}
+        own = {k: v for k, v in state.variable_checksums(owners).items() if k not in self.private}
         # The main worker comes before even the oldest one.
         notes = workers.exchange(label, (-1 if self.is_main else workers.joined_at, own))
         source = oldest({name: rank for name, (rank, _) in notes.items()})
@@ -97,12 +100,12 @@ class MainWorker:
         if not names:
             return
         if source == workers.group.name:
-            variables = state.named_variables()
+            variables = state.named_variables(owners)
             workers.send(label, state.pack_values({name: variables[name] for name in names}))
         elif (packed := workers.send(label, None)) is not None:
             state.load_values(packed)
         else:  # the source has failed
-            self.share_state()
+            self.share_state(owners)
 
     def warn_if_skipped(self, where: str) -> None:
         """Warn if this worker has become the main one only after it had skipped that one's code."""

@@ -73,6 +73,7 @@ class Microbatch:
         is_probe: True if the body is executed for a check, and does not count for the step.
         without_noise: True in a probe for which the framework makes its random numbers constant, and
             avoids batch statistics, as far as it can.
+        batch: The index of its batch in `Batch.sizes`.
         fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
         output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
         calls: The number of losses so far.
@@ -96,6 +97,7 @@ class Microbatch:
     expected_calls: int = 0
     is_probe: bool = False
     without_noise: bool = False
+    batch: int = 0
     fraction: float = 1.0
     output: Any = None
     calls: int = 0

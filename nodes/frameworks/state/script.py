@@ -145,7 +145,8 @@ class ScriptState:
 
     def _attributes_of(self, value: object) -> Attributes:
         if isinstance(value, Attributes):
-            return value
+            # What an earlier phase has changed stays state, because a joining worker skips that phase.
+            return next((one for one in self._plain.values() if one.owner is value.owner), value)
         if hasattr(value, "batch_sampler"):
             raise UserError("pass a data loader to run.steps(), not to prepare()")
         if type(value) not in NAMESPACES:
@@ -274,10 +275,13 @@ class ScriptState:
         """Return the objects of the latest ``prepare()`` by name."""
         return _numbered([(self._objects[key][0], one) for key, one in self._latest.items()])
 
-    def named_variables(self) -> dict[str, Any]:
-        """Return the variables by name."""
-        found = {f"{_RUN_STATE}.{key}": value for key, value in vars(self.variables).items()}
+    def named_variables(self, owners: Collection[object] | None = None) -> dict[str, Any]:
+        """Return the variables by name: all of them, or those of the plain objects ``owners``."""
+        entries = vars(self.variables) if owners is None else {}
+        found = {f"{_RUN_STATE}.{key}": value for key, value in entries.items()}
         for label, attributes in self._plain.items():
+            if owners is not None and not any(attributes.owner is one for one in owners):
+                continue
             for key in attributes.changed(self.framework, self._registered_ids()):
                 found[f"{label}.{key}"] = vars(attributes.owner)[key]
         return found
@@ -289,9 +293,9 @@ class ScriptState:
         """
         return {name: self._checksum(value) for name, value in self._leaves().items()}
 
-    def variable_checksums(self) -> dict[str, int | None]:
+    def variable_checksums(self, owners: Collection[object] | None = None) -> dict[str, int | None]:
         """Return a hash of each of the `named_variables`."""
-        variables = self.named_variables()
+        variables = self.named_variables(owners)
         return {name: fingerprint(value, self.framework) for name, value in variables.items()}
 
     def pack_values(self, values: Mapping[str, Any], only: Iterable[str] | None = None) -> bytes:

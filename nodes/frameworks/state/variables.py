@@ -64,9 +64,13 @@ class Attributes:
     Args:
         owner: The object.
         ignored: The names of attributes that are never state.
+        max_bytes: An attribute whose tensors are larger than this after the set-up counts as data.
     """
 
-    def __init__(self, owner: object, ignored: Collection[str] = ()) -> None:
+    def __init__(
+        self, owner: object, ignored: Collection[str] = (), max_bytes: int = MAX_ATTRIBUTE_BYTES
+    ) -> None:
+        self._max_bytes = max_bytes
         self.owner, self._ignored = owner, ignored
         self._initial: dict[str, tuple[int, int | None]] | None = None  # identities and hashes
         self._initial_scalars: dict[str, Any] = {}
@@ -78,7 +82,7 @@ class Attributes:
             return
         self._initial = {}
         for name, value in self._candidates(registered):
-            content = fingerprint(value, framework, MAX_ELEMENTS, MAX_ATTRIBUTE_BYTES)
+            content = fingerprint(value, framework, MAX_ELEMENTS, self._max_bytes)
             self._initial[name] = id(value), content
             if isinstance(value, int | float | str):
                 self._initial_scalars[name] = value

@@ -38,6 +38,8 @@ def loader(examples: int = 41, batch_size: int = 15, **options: Any) -> DataLoad
     """Return a loader of inputs, labels and indices. Its batches do not divide evenly."""
     x = torch.randn(examples, 6, generator=torch.Generator().manual_seed(examples))
     data = TensorDataset(x, x[:, :4].argmax(1), torch.arange(examples))
+    # With a generator of its own, a loader shuffles as it does without a run.
+    options.setdefault("generator", torch.Generator().manual_seed(0))
     return DataLoader(data, batch_size, **options)
 
 
@@ -110,7 +112,7 @@ class Logging(Classifier):
         self.log("examples", float(len(labels)), reduce_fx="sum", on_step=False, on_epoch=True)
         self.log("largest", logits.max(), reduce_fx=torch.max)
         self.seen.append(batch[2])
-        return loss
+        return {"loss": loss, "loss_weight": (labels != 3).sum()}
 
     def on_train_epoch_end(self) -> None:
         assert self.trainer.strategy.broadcast([bool(self.trainer.is_global_zero)]) == [True]
@@ -176,9 +178,12 @@ def limits_and_a_generator(strategy: Any) -> Any:
 @pattern
 def a_stream(strategy: Any) -> Any:
     class Stream(IterableDataset):
+        def __init__(self) -> None:
+            self.generator = torch.Generator().manual_seed(0)
+
         def __iter__(self) -> Iterator[Any]:
             data = loader().dataset
-            return (data[index] for index in torch.randperm(len(data)))
+            return (data[index] for index in torch.randperm(len(data), generator=self.generator))
 
     return fit(strategy, Classifier(), DataLoader(Stream(), 15), accumulate_grad_batches=2)
 
@@ -196,7 +201,7 @@ def several_loaders(strategy: Any) -> Any:
 def a_loader_per_epoch(strategy: Any) -> Any:
     class Model(Classifier):
         def train_dataloader(self) -> DataLoader:
-            return loader(30 + self.current_epoch + int(torch.randint(9, ())), shuffle=True)
+            return loader(30 + 4 * self.current_epoch, shuffle=True)
 
     trainer_of(strategy, reload_dataloaders_every_n_epochs=1).fit(model := Model())
     return model.state_dict(), model.history
@@ -281,10 +286,15 @@ def a_second_fit(strategy: Any) -> Any:
 def folds(strategy: Any) -> Any:
     results = []
     for fold in range(2):
-        own = strategy if strategy == "auto" else paramserver.lightning.Strategy(microbatches=4)
+        own = (
+            strategy
+            if strategy == "auto"
+            else paramserver.lightning.Strategy(microbatches=4, hooks_use_batch=False)
+        )
         trainer = trainer_of(
             own, max_epochs=2, enable_checkpointing=True, default_root_dir=str(fold)
         )
+        torch.manual_seed(fold)
         trainer.fit(Classifier(), loader(30 + fold, shuffle=True))
         results += trainer.test(dataloaders=loader(21), ckpt_path="best", verbose=False)
         del trainer, own

@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import itertools
+import math
+import re
+import shlex
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 import torchmetrics
 from lightning.pytorch import callbacks
+from lightning.pytorch.cli import LightningCLI
+from lightning.pytorch.utilities import rank_zero_only
 from torch.nn.functional import cross_entropy
 
+from nodes.frameworks.adapters import decisions
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 from paramserver.lightning import Strategy
+from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script, train_with_faults
 from tests.integration.frameworks import lightning_patterns
 from tests.integration.frameworks.lightning_patterns import PATTERNS, Classifier, fit, loader
@@ -36,7 +46,7 @@ def alone(tmp_path: Path) -> Iterator[None]:
     """Work in an empty directory, with as many threads as a worker has."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    with contextlib.chdir(tmp_path):
+    with contextlib.chdir(tmp_path), mock.patch.object(rank_zero_only, "rank", 0):
         yield
     torch.set_num_threads(threads)
 
@@ -59,12 +69,13 @@ def rows(directory: Path) -> list[dict[str, float]]:
 
 @pytest.mark.parametrize("name", PATTERNS)
 def test_a_pattern_gives_the_result_of_plain_lightning_also_from_a_boundary(
-    name: str, tmp_path: Path
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (plain := tmp_path / "plain").mkdir()
     with contextlib.chdir(plain):
         expected = execute(PATTERNS[name], strategy="auto")
     found = execute(PATTERNS[name], group := SavingGroup(tmp_path))
+    assert "in the loop at" not in caplog.text  # so the batches were split
     tolerance = 0.02 if name == "bfloat16" else 2e-5
     torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
     if name == "everything":
@@ -95,7 +106,7 @@ def test_a_death_while_saving_a_join_and_a_resume_change_no_bit(tmp_path: Path) 
     assert rows(cluster / "logs") == rows(tmp_path / "logs")
 
 
-def test_the_older_package_and_a_summed_loss() -> None:
+def test_the_older_package_and_a_summed_loss(caplog: pytest.LogCaptureFixture) -> None:
     import pytorch_lightning
 
     class Model(pytorch_lightning.LightningModule):
@@ -116,8 +127,9 @@ def test_the_older_package_and_a_summed_loss() -> None:
 
     found = execute(script, strategy=Strategy(microbatches=4, reduction="sum"))
     torch.testing.assert_close(found, execute(script, strategy="auto"))
-    with pytest.raises(UserError, match='reduction="sum"'):
-        execute(script)
+    assert "stays whole" not in caplog.text
+    torch.testing.assert_close(execute(script), found)
+    assert 'reduction="sum"' in caplog.text
 
 
 def test_sigterm_is_left_to_the_worker() -> None:
@@ -150,14 +162,118 @@ def test_what_is_not_supported_is_refused_together() -> None:
         execute(lambda strategy: fit(strategy, Model(), **options))
 
 
-def test_a_loss_that_depends_on_the_split_is_refused() -> None:
-    class Model(Classifier):
-        def training_step(self, batch: Any, batch_idx: int) -> Any:
-            return self(batch).logsumexp(0).sum() + batch[0].max()
-
+def assert_stays_whole(script: Callable[[Any], Any], caplog: pytest.LogCaptureFixture) -> None:
     (group := SavingGroup()).microbatches = 2
-    with pytest.raises(UserError, match="microbatches="):
-        execute(lambda strategy: fit(strategy, Model()), group, Strategy())
+    torch.testing.assert_close(execute(script, group, Strategy()), execute(script, strategy="auto"))
+    assert re.search("each batch stays whole.*loss_weight", caplog.text)
+
+
+def test_lightning_in_batch_negatives(caplog: pytest.LogCaptureFixture) -> None:
+    class Towers(Classifier):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            scores = self(batch) @ batch[0][:, :4].T
+            return cross_entropy(scores, torch.arange(len(scores)))
+
+    assert_stays_whole(lambda strategy: fit(strategy, Towers()), caplog)
+
+
+def test_lightning_hook_cuts_collated_batch(caplog: pytest.LogCaptureFixture) -> None:
+    class Reward(Classifier):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            good, bad = self.net(batch).chunk(2)
+            return -torch.nn.functional.logsigmoid(good - bad).mean()
+
+        def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
+            self.history.append(len(batch))
+
+    def stack(examples: list[Any]) -> Any:
+        return torch.stack([x + 1 for x, _, _ in examples] + [x - 1 for x, _, _ in examples])
+
+    assert_stays_whole(
+        lambda strategy: fit(strategy, Reward(), loader(32, 16, collate_fn=stack)), caplog
+    )
+
+
+class Average(callbacks.Callback):
+    """Averages a weight in rank zero only, and stops there after 12 steps."""
+
+    def __init__(self, *, fails: bool) -> None:
+        self.fails, self.mean, self.steps = fails, torch.zeros(9), 0
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        if self.fails and trainer.global_step == 10:
+            raise ConnectionError
+
+    @rank_zero_only
+    def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+        self.mean = self.mean.lerp(module.net[0].bias.detach(), 0.2)
+        self.steps += 1
+        trainer.should_stop = self.steps == 12
+
+
+def average(strategy: Any, worker: str = "") -> Any:
+    torch.manual_seed(0)
+    callback = Average(fails=worker == "a")
+    weights, _ = fit(strategy, Classifier(), loader(120, 8), callbacks=[callback])
+    return weights, callback.mean, callback.steps
+
+
+def test_lightning_rank_zero_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(decisions, "NEGLIGIBLE_SECONDS", math.inf)
+    expected = average("auto")
+    threads = Threads(tmp_path, b=("prepare", 1), c=("step", 3))
+    workers = threads.run(lambda name: average(Strategy(), name))
+    assert isinstance(workers["a"].exception(), ConnectionError)
+    torch.testing.assert_close([workers["b"].result(), workers["c"].result()], [expected] * 2)
+
+
+def test_the_run_rolls_back_if_a_large_state_of_rank_zero_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def short_budget() -> Any:
+        allowed = itertools.chain([True] * 5, itertools.repeat(False))
+        return mock.Mock(allows=lambda _: next(allowed))
+
+    monkeypatch.setattr(decisions, "Budget", short_budget)
+    threads = Threads(tmp_path, b=("prepare", 1))
+    monkeypatch.setattr(threads.workers["b"], "roll_back", mock.Mock(side_effect=InterruptedError))
+    workers = threads.run(lambda name: average(Strategy(), name))
+    assert isinstance(workers["b"].exception(), InterruptedError)
+
+
+@pytest.mark.parametrize(
+    ("hook", "is_setup"),
+    [
+        (lambda trainer, _: trainer.log_dir, False),
+        (lambda trainer, _: trainer.is_global_zero, True),
+        (rank_zero_only(lambda *_: None), True),
+    ],
+)
+def test_only_the_scripts_reads_of_the_rank_are_set_up(hook: Any, is_setup: bool) -> None:
+    options = dict.fromkeys(["logger", "enable_checkpointing", "enable_model_summary"], True)
+    own = [callbacks.LambdaCallback(on_train_start=hook)]
+    with (
+        new_script(group := SavingGroup()),
+        mock.patch.object(group, "require_main_setup") as required,
+    ):
+        fit(Strategy(), Classifier(), max_epochs=1, callbacks=own, **options)
+    assert required.called == is_setup
+
+
+def test_lightning_cli_strategy_flag(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Model(Classifier):
+        def train_dataloader(self) -> Any:
+            return loader()
+
+    guide = Path(__file__).parents[3] / "docs/how-to/lightning.md"
+    (flag,) = re.findall(r"`(--trainer.strategy.*?)`", guide.read_text())
+    monkeypatch.setattr(sys, "argv", ["train.py", "fit", *shlex.split(flag)])
+    defaults = {"max_epochs": 1, "limit_val_batches": 0}
+    with new_script():
+        script_of(TORCH).is_local = False
+        cli = LightningCLI(Model, trainer_defaults=defaults, seed_everything_default=False)
+        assert script_of(TORCH).progress.steps == 3
+        assert Path(cli.trainer.log_dir, "config.yaml").exists()
 
 
 class Meter:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import re
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -20,6 +23,7 @@ import paramserver.transformers
 from paramserver.errors import UserError
 from tests.harness.gate import Gate
 from tests.harness.process import Running
+from tests.harness.script_threads import Threads
 from tests.harness.scripts import PATIENCE, THREADS, SavingGroup, new_script, script_with
 from tests.harness.scripts import train as run_to_end
 from tests.integration.frameworks import trainer_cases as cases
@@ -63,10 +67,12 @@ def assert_identical(found: Any, expected: Any) -> None:
 
 @pytest.mark.parametrize("name", CASES)
 def test_a_case_gives_the_result_and_the_files_of_the_plain_trainer(
-    name: str, tmp_path: Path
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     expected = train(CASES[name](tmp_path / "plain"))
-    found = alone(lambda: CASES[name](tmp_path / "run"))
+    weighted = partial(prepare, loss_weight=cases.LOSS_WEIGHTS.get(name))
+    found = alone(lambda: CASES[name](tmp_path / "run"), prepare=weighted)
+    assert "in the loop at" not in caplog.text  # so the batches were split
     for entry in (*expected["log"], *found["log"]):
         # Smaller batches have less padding, and TRL's means are over batches, not over tokens.
         for key in {"total_flos", "num_tokens", "entropy", "mean_token_accuracy"} & entry.keys():
@@ -89,8 +95,8 @@ def test_a_worker_that_starts_at_a_boundary_ends_with_the_same_bits(
 
     group = SavingGroup(tmp_path)
     expected = alone(create, group)
-    # These are the top, the middle and the end of the first epoch, and the last two boundaries.
-    for start in dict.fromkeys(group.saved[index] for index in (0, 3, 6, -2, -1)):
+    # These are the top, the middle and end of an epoch, the start of the next one, and the last two.
+    for start in dict.fromkeys(group.saved[index] for index in (0, 4, 7, 8, -2, -1)):
         assert_identical(alone(create, SavingGroup(start=start)), expected)
 
 
@@ -178,17 +184,81 @@ def test_a_worker_can_join_a_second_call_of_train(tmp_path: Path) -> None:
     assert_identical(found, expected)
 
 
-@pytest.mark.parametrize(
-    ("is_contrastive", "microbatches"), [(False, 5 * 4 + 1), (True, 5 * 2 + 1)]
-)
-def test_contrastive_batches_stay_whole(
-    is_contrastive: bool, microbatches: int, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("reader", ["library", "script", "callback"])
+def test_only_the_scripts_reads_of_the_rank_are_set_up(reader: str, tmp_path: Path) -> None:
+    class Opening(TrainerCallback):
+        def on_train_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            assert reader != "callback" or state.is_world_process_zero
+
+    with (
+        new_script(group := SavingGroup()),
+        mock.patch.object(group, "require_main_setup") as required,
+    ):
+        trainer = prepare(cases.language_model(tmp_path, max_steps=1, disable_tqdm=False))
+        trainer.add_callback(Opening())
+        trainer.evaluate()
+        trainer.save_model()
+        assert reader != "script" or trainer.is_world_process_zero()
+        trainer.train()
+    assert required.called == (reader != "library")
+
+
+def test_a_checkpoint_is_written_while_there_is_no_main_worker(tmp_path: Path) -> None:
     with new_script(group := SavingGroup()):
-        group.microbatches, trainer = 3, eventful(tmp_path, 1)
-        trainer.can_return_loss = is_contrastive
-        log = train(paramserver.transformers.prepare(trainer))["log"]
-    assert sum("width" in entry for entry in log) == microbatches
+        group.is_main = False
+        prepare(cases.language_model(tmp_path, max_steps=1, save_strategy="steps")).train()
+    assert {"model.safetensors", "optimizer.pt"} < {*files(tmp_path / "checkpoint-1")}
+
+
+def test_trainer_saves_by_the_clock(tmp_path: Path) -> None:
+    class Timed(TrainerCallback):
+        """Sets flags at other steps in the main worker than in the others."""
+
+        def on_step_begin(self, _: Any, state: Any, control: Any, **__: Any) -> None:
+            control.should_training_stop = state.global_step == 1 + 3 * state.is_world_process_zero
+
+        def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
+            control.should_save = state.global_step == 1 + state.is_world_process_zero
+
+        def on_log(self, _: Any, state: Any, control: Any, **__: Any) -> None:
+            control.should_evaluate = state.global_step == 3 and state.is_world_process_zero
+
+        def on_evaluate(self, _: Any, state: Any, control: Any, **__: Any) -> None:
+            control.should_save = state.is_world_process_zero
+
+    def work(_: str) -> Any:
+        trainer = prepare(cases.language_model(tmp_path / "out"))
+        trainer.add_callback(Timed())
+        return trainer.train().global_step
+
+    workers = Threads(tmp_path, b=("prepare", 1)).run(work)
+    assert [one.result() for one in workers.values()] == [5, 5]
+    assert {path.name for path in (tmp_path / "out").iterdir()} == {"checkpoint-2", "checkpoint-3"}
+
+
+def test_trainer_sampler_longer_than_its_length(tmp_path: Path) -> None:
+    def work(_: str) -> Any:
+        trainer = prepare(cases.sampler_longer_than_its_length(tmp_path / "out"))
+        return trainer.train().global_step
+
+    workers = Threads(tmp_path, b=("step", 3), c=("loop_end", 1), d=("epoch_start", 2)).run(work)
+    assert [one.result() for one in workers.values()] == [12] * 4
+
+
+def test_trainer_joiner_overwrites_fold(tmp_path: Path) -> None:
+    def folds(group: SavingGroup) -> Any:
+        with new_script(group):
+            for fold in range(2):
+                trainer = prepare(cases.language_model(tmp_path / "out", max_steps=2))
+                gc.collect()  # the run saves earlier folds only while they are alive
+                trainer.train()
+                trainer.model.save_pretrained(tmp_path / f"fold{fold}")
+        return (tmp_path / "fold0/model.safetensors").read_bytes()
+
+    trained = folds(group := SavingGroup(tmp_path))
+    (tmp_path / "fold1/model.safetensors").unlink()
+    assert folds(SavingGroup(start=group.saved[-2])) == trained
+    assert (tmp_path / "fold1/model.safetensors").exists()
 
 
 def test_diloco(tmp_path: Path) -> None:
@@ -216,6 +286,15 @@ class Contrastive(Trainer):
         return torch.nn.functional.cross_entropy(rows @ rows.T, torch.arange(len(rows)))
 
 
+@pytest.mark.parametrize("cls", [Summing, Contrastive])
+def test_a_loss_that_depends_on_the_split_keeps_its_batches_whole(
+    cls: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    create = partial(cases.language_model, tmp_path, cls, max_steps=3)
+    torch.testing.assert_close(alone(create), train(create()))
+    assert re.search("each batch stays whole.*loss_weight=", caplog.text)
+
+
 class Masking(Trainer):
     def training_step(self, model: Any, *arguments: Any) -> Any:
         loss = super().training_step(model, *arguments)
@@ -230,11 +309,6 @@ GRPOTrainer = type("GRPOTrainer", (Trainer,), {"__module__": "trl.trainer.grpo_t
     ("options", "message"),
     [
         ({"cls": Counting}, "changes Counting.calls"),
-        ({"cls": Summing}, "is a sum .* keep the batches whole"),
-        (
-            {"cls": Contrastive, "per_device_train_batch_size": 16},
-            "depends on how the batch is split",
-        ),
         ({"cls": Masking}, "Masking .* uses .grad"),
         ({"cls": GRPOTrainer}, "GRPOTrainer .* generated samples"),
         ({"auto_find_batch_size": True, "optim": "lomo"}, "auto_find_batch_size .* lomo"),

@@ -63,10 +63,12 @@ def llama(**options: Any) -> Any:
     return transformers.LlamaForCausalLM(transformers.LlamaConfig(**SIZES, **options))
 
 
-def bert() -> Any:
+def bert(cls: Any = transformers.BertForSequenceClassification, **options: Any) -> Any:
     torch.manual_seed(0)
-    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=0, attention_probs_dropout_prob=0)
-    return transformers.BertForSequenceClassification(config)
+    config = transformers.BertConfig(
+        **SIZES, hidden_dropout_prob=0, attention_probs_dropout_prob=0, **options
+    )
+    return cls(config)
 
 
 def arguments(directory: Path, cls: Any = TrainingArguments, **options: Any) -> Any:
@@ -98,15 +100,51 @@ def classifier(directory: Path, **options: Any) -> Any:
 
 
 @case
+def token_classifier(directory: Path) -> Any:
+    """Its loss is a mean over the labels of each batch, and some examples have none."""
+
+    def collate(examples: list[dict[str, Any]]) -> dict[str, Any]:
+        batch = pad(examples)
+        return batch | {"labels": batch["labels"].masked_fill(batch["labels"] < 20, -100)}
+
+    model = bert(transformers.BertForTokenClassification, num_labels=32)
+    return Trainer(model, arguments(directory, num_train_epochs=1), collate, texts(40))
+
+
+@case
+def sequence_to_sequence(directory: Path) -> Any:
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 32, "d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 2}
+    config = transformers.T5Config(**sizes, dropout_rate=0.0, decoder_start_token_id=0)
+    model = transformers.T5ForConditionalGeneration(config)
+    return Trainer(model, arguments(directory, num_train_epochs=1), pad, texts(16))
+
+
+@case
+def sampler_longer_than_its_length(directory: Path) -> Any:
+    """The trainer ignores the surplus, which begins within the sixth step."""
+
+    class Modest(torch.utils.data.BatchSampler):
+        def __len__(self) -> int:
+            return 11
+
+    class WithSampler(Trainer):
+        def get_train_dataloader(self) -> Any:
+            sampler = Modest(range(60), 4, drop_last=False)
+            loader = torch.utils.data.DataLoader(texts(60), batch_sampler=sampler, collate_fn=pad)
+            return self.accelerator.prepare(loader)
+
+    return language_model(directory, WithSampler)
+
+
+@case
 def class_weights(directory: Path) -> Any:
     class Weighted(Trainer):
         def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
             labels = inputs.pop("labels")
             return cross_entropy(model(**inputs).logits, labels, torch.tensor([1.0, 5.0]))
 
-    args = arguments(
-        directory, gradient_accumulation_steps=1, train_sampling_strategy="group_by_length"
-    )
+    args = arguments(directory)
     return Weighted(bert(), args, pad_with_classes, texts())
 
 
@@ -191,6 +229,13 @@ def packed_lora(directory: Path) -> Any:
     )
 
 
+LOSS_WEIGHTS = {
+    "class_weights": lambda batch: (1 + 4 * batch["labels"]).sum(),
+    "loss_function_with_weights": lambda batch: batch["labels"][:, 1:].clamp(min=0).square().sum(),
+}
+"""The ``loss_weight`` of the cases whose loss is no mean over labels."""
+
+
 def die_once(name: str) -> None:
     if "GATE" in os.environ:
         with contextlib.suppress(FileExistsError):
@@ -223,13 +268,14 @@ class Eventful(Trainer):
 
 
 class Average(TrainerCallback):
-    """Keeps a moving average that it creates only once the training has begun."""
+    """Keeps a moving average in the main worker, and creates it once the training has begun."""
 
     def on_train_begin(self, *_: Any, model: Any, **__: Any) -> None:
         self.mean = model.lm_head.weight.detach().clone()
 
     def on_step_end(self, _: Any, state: Any, __: Any, model: Any, **___: Any) -> None:
-        self.mean.lerp_(model.lm_head.weight.detach(), 0.1)
+        if state.is_world_process_zero:
+            self.mean.lerp_(model.lm_head.weight.detach(), 0.1)
         gate(state.global_step)
 
 

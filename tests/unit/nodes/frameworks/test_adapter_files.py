@@ -8,7 +8,10 @@ from unittest import mock
 import pytest
 
 from nodes.frameworks.adapters.files import copy_to_all_hosts, in_main_worker, remove, staged
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import NUMPY
 from paramserver.errors import NotReady
+from tests.harness.scripts import SavingGroup, new_script
 
 
 def names(directory: Path) -> list[str]:
@@ -44,20 +47,19 @@ def test_a_worker_that_was_frozen_publishes_nothing(tmp_path: Path) -> None:
     assert names(tmp_path) == ["checkpoint", "checkpoint/whole"]
 
 
-def test_the_successor_of_a_main_worker_does_its_work() -> None:
-    script, work = mock.Mock(is_main=False), mock.Mock()
-
-    def exchange(_: str, is_done: bool) -> dict[str, bool]:
-        script.is_main = True
-        return {"this worker": is_done}
-
-    script.exchange = exchange
-    in_main_worker(script, "saving", work)
+def test_without_a_main_worker_the_oldest_one_does_the_work() -> None:
+    group, work = SavingGroup(), mock.Mock()
+    group.is_main = False
+    with new_script(group):
+        in_main_worker(script_of(NUMPY), "saving", work)
     work.assert_called_once()
 
 
-def test_a_file_reaches_the_hosts_that_lack_it_or_have_another(tmp_path: Path) -> None:
-    paths = [tmp_path / host / "best" for host in ("main", "holder", "stale", "holder")]
+@pytest.mark.parametrize(("main", "expected"), [(0, b"0123456789"), (2, b"older")])
+def test_a_file_reaches_the_hosts_that_lack_it_or_have_another(
+    main: int, expected: bytes, tmp_path: Path
+) -> None:
+    paths = [tmp_path / host / "best" for host in ("empty", "holder", "stale", "holder")]
     for path, content in zip(paths[1:], (b"0123456789", b"older"), strict=False):
         write(path)
         path.write_bytes(content)
@@ -71,12 +73,12 @@ def test_a_file_reaches_the_hosts_that_lack_it_or_have_another(tmp_path: Path) -
             barrier.wait()
             return result
 
-        copy_to_all_hosts(mock.Mock(exchange=exchange), paths[index])
+        copy_to_all_hosts(mock.Mock(exchange=exchange, is_main=index == main), paths[index])
 
     with (
         mock.patch("nodes.frameworks.adapters.files.PIECE_BYTES", 4),
         ThreadPoolExecutor(4) as pool,
     ):
         list(pool.map(work, range(len(paths))))
-    assert [path.read_bytes() for path in paths] == [b"0123456789"] * 4
+    assert [path.read_bytes() for path in paths] == [expected] * 4
     assert len(names(tmp_path)) == 6

@@ -1,24 +1,14 @@
-"""Keeps the attributes of a library's trainer and callbacks alike in all workers.
-
-Such objects have no ``state_dict``, and their subclasses add attributes freely. `Attributes` finds
-those that a joining worker needs. `Tallies` finds those that a microbatch changes, which only one
-worker sees.
-"""
+"""Gives all workers what a microbatch has added to the lists and counters of a library's objects."""
 
 from __future__ import annotations
 
-import contextlib
-import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-import msgpack
 import torch
-import xxhash
 
-from nodes.frameworks.state.frames import MAX_ELEMENTS
-from nodes.frameworks.state.trees import Packer
+from nodes.frameworks.state.variables import MAX_ELEMENTS, fingerprint
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -29,69 +19,6 @@ _MAX_ENTRIES = 1000
 _MAX_BYTES = 1 << 20
 _REGISTERED = ("_parameters", "_buffers")
 """The dicts of a module whose tensors the run itself watches."""
-
-
-class Attributes:
-    """The attributes of some objects that have changed since `watch` first saw their object.
-
-    As for a script's variables, the others are set-up, and so are those that cannot be saved.
-
-    Args:
-        owners: Returns the objects by name.
-        is_registered: Returns True for a value that the run saves anyway.
-    """
-
-    def __init__(
-        self, owners: Callable[[], Mapping[str, Any]], is_registered: Callable[[Any], bool]
-    ) -> None:
-        self._owners, self._is_registered = owners, is_registered
-        self._first: dict[Key, int | None] = {}
-        self.watch()
-
-    def watch(self) -> None:
-        """Remember the present values of the objects that are new."""
-        known = {owner for owner, _ in self._first}
-        self._first |= {
-            k: _fingerprint(v, MAX_ELEMENTS) for k, v in self._items() if k[0] not in known
-        }
-
-    def _items(self) -> Iterator[tuple[Key, Any]]:
-        for owner, one in self._owners().items():
-            yield from (((owner, k), v) for k, v in vars(one).items() if not self._is_registered(v))
-
-    def include(self, keys: Iterable[Key]) -> None:
-        """Count some attributes as changed."""
-        self._first |= dict.fromkeys(keys, 0)
-
-    def get(self, *, everything: bool) -> dict[Key, Any]:
-        """Return the changed values, or all that can be saved, into which a state can be loaded."""
-        return {
-            key: value
-            for key, value in self._items()
-            if (first := self._first.get(key, 0)) is not None
-            and _fingerprint(value, sys.maxsize) not in (None, None if everything else first)
-        }
-
-    def set(self, values: Mapping[Key, Any]) -> None:
-        """Adopt another worker's result of `get`."""
-        owners = self._owners()
-        for (owner, name), value in values.items():
-            if owner in owners:
-                vars(owners[owner])[name] = value
-
-
-def _fingerprint(value: Any, limit: int) -> int | None:
-    def store(tensor: Any, _: str) -> int:
-        return xxhash.xxh3_64_intdigest(TORCH.to_bytes(tensor).data)
-
-    def is_data(node: Any) -> bool:
-        return bool(node[0] == "code" or (node[0] == "object" and hasattr(value, "__iter__")))
-
-    with contextlib.suppress(Exception):  # a state_dict() may raise anything
-        node = Packer(TORCH, store, limit=limit).pack(value, "")
-        if isinstance(value, torch.nn.Module) or not (isinstance(node, list) and is_data(node)):
-            return xxhash.xxh3_64_intdigest(msgpack.packb(node))
-    return None
 
 
 class Tallies:
@@ -166,6 +93,6 @@ def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, An
                 repr(value.item() if TORCH.is_tensor(value) else value),
             )
         elif hasattr(type(value), "metric_state"):  # a metric of torchmetrics, or a collection
-            yield (*path, name), parent, value, _fingerprint(value.metric_state, MAX_ELEMENTS)
+            yield (*path, name), parent, value, fingerprint(value.metric_state, TORCH, MAX_ELEMENTS)
         elif TORCH.is_tensor(value) and value.nbytes <= _MAX_BYTES and path[-1] not in _REGISTERED:
-            yield (*path, name), parent, value, _fingerprint(value, 1)
+            yield (*path, name), parent, value, fingerprint(value, TORCH)

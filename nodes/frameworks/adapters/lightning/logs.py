@@ -17,11 +17,6 @@ from torchmetrics import Metric
 from paramserver.errors import UserError
 
 _MERGEABLE = ("dim_zero_sum", "dim_zero_max", "dim_zero_min", "dim_zero_cat")
-_OPTIONS = (
-    *("prog_bar", "logger", "on_step", "on_epoch"),
-    *("enable_graph", "add_dataloader_idx", "metric_attribute"),
-)
-_TOTALS = ("value", "cumulated_batch_size", "_forward_cache", "has_reset", "_update_count")
 _BOOKKEEPING = ("_update_count", "_forward_cache", "_computed")
 
 
@@ -33,6 +28,13 @@ def metrics_of(module: Any) -> dict[str, Any]:
 def state_of(metric: Any) -> dict[str, Any]:
     """Return the attributes that a metric changes, which its ``state_dict`` omits."""
     return metric.metric_state | {name: getattr(metric, name) for name in _BOOKKEEPING}  # type: ignore[no-any-return]
+
+
+def disable_compute_groups(module: Any) -> None:
+    """Keep a module's collections from sharing states, because each worker would find other groups."""
+    for one in module.modules():
+        if hasattr(one, "_enable_compute_groups"):
+            one._enable_compute_groups = one._groups_checked = False
 
 
 class StepLogs:
@@ -145,29 +147,3 @@ def _add(name: str, metric: Any, state: dict[str, Any], *, is_first: bool) -> No
     vars(metric).update(state | {"_computed": None})
     if not is_first:
         metric._reduce_states(earlier)
-
-
-def save_results(results: Any) -> list[Any]:
-    """Return the epoch's running totals of what was logged, which Lightning's checkpoints omit."""
-    saved = []
-    for one in results.values():
-        meta = one.meta
-        options = {name: getattr(meta, name) for name in _OPTIONS}
-        options |= {"reduce_fx": meta.reduce_fx.__name__, "sync_dist": meta.sync.should}
-        options |= {"rank_zero_only": meta.sync.rank_zero_only}
-        totals = {k: v for k, v in vars(one).items() if k in _TOTALS and not isinstance(v, Metric)}
-        saved.append((meta.fx, meta.name, options, totals))
-    return saved
-
-
-def load_results(results: Any, saved: list[Any], module: Any) -> None:
-    """Replace the running totals by the result of `save_results`."""
-    results.clear()
-    for hook, name, options, totals in saved:
-        value = (
-            totals["value"]
-            if "value" in totals
-            else module.get_submodule(options["metric_attribute"])
-        )
-        results.log(hook, name, value, sync_dist_fn=module.trainer.strategy.reduce, **options)
-        vars(results[f"{hook}.{name}"]).update(totals)

@@ -1,41 +1,29 @@
 """The `Strategy` through which Lightning's ``Trainer`` trains on the workers of a run.
 
-To Lightning, each worker is the only process, with one device and the script's own batches. This module
-has what the strategy's public hooks can do: it refuses what cannot be right, lets the main worker write
-the files, and makes the workers decide alike. `lightning_fit` has the loops and the step.
+It refuses what cannot be right, lets the main worker write the files, and passes on its decisions.
 """
 
 from __future__ import annotations
 
 import contextlib
-import csv
 import inspect
 import sys
-import warnings
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.adapters.checks import check_whole_model, warn_if_untested
 from nodes.frameworks.adapters.files import copy_to_all_hosts, in_main_worker, staged
+from nodes.frameworks.adapters.lightning import hooks, internals, logs
+from nodes.frameworks.adapters.lightning.fit import Fit
+from nodes.frameworks.adapters.lightning.hooks import NEW, OLD, pl
 from nodes.frameworks.loop.script import Script, script_of
+from nodes.frameworks.torch.state import TORCH
 from nodes.frameworks.worker import host_first
-from paramserver.base import import_optional
 from paramserver.errors import UserError
-
-_NEW, _OLD = "lightning.pytorch", "pytorch_lightning"
-"""Lightning is published under two names, whose classes are unrelated."""
-_pl = import_optional(
-    _OLD if find_spec(_OLD) and not find_spec("lightning") else _NEW,
-    "paramserver.lightning",
-    "lightning",
-)
-
-from nodes.frameworks.adapters.lightning_fit import Fit, Unopened  # noqa: E402
-from nodes.frameworks.torch.state import TORCH  # noqa: E402
 
 REFUSED_CALLBACKS = (
     *("BaseFinetuning", "ModelPruning", "StochasticWeightAveraging"),
@@ -52,12 +40,27 @@ def _has_joined() -> bool:
     return bool(_script().progress.phases)
 
 
-def _is_from_lightning() -> bool:
-    """Return True if Lightning has called the calling method, and not the script.
+class _Rank(int):
+    """The value of ``rank_zero_only.rank``, which notices when that decorator compares it with 0."""
 
-    Lightning has barriers where it first sets up a loader, which a joining worker does at another time.
-    """
-    return str(sys._getframe(2).f_globals.get("__name__")).startswith((f"{_NEW}.", f"{_OLD}."))
+    on_read: weakref.WeakMethod[Callable[[], None]]
+    __hash__ = int.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        if (note_read := self.on_read()) is not None:
+            note_read()
+        return int(self) == other
+
+
+class _LocalLogDirectory:
+    """Extends ``Trainer``. The workers agree on ``log_dir`` already, so one may read it alone."""
+
+    strategy: Any
+
+    @property
+    def log_dir(self) -> Any:
+        with self.strategy.without_collectives():
+            return super().log_dir  # type: ignore[misc]
 
 
 class _Hooks:
@@ -71,12 +74,20 @@ class _Hooks:
         microbatches: int | None = None,
         max_microbatch_size: int | None = None,
         reduction: str = "mean",
+        hooks_use_batch: bool = True,
     ) -> None:
         super().__init__()
-        if _OLD in sys.modules and _pl.__name__ != _OLD:  # its trainer checks the class at once
-            sys.modules[_OLD].strategies.SingleDeviceStrategy.register(type(self))
-        self._options = {"microbatches": microbatches, "max_microbatch_size": max_microbatch_size}
-        self._reduction, self._preparing = reduction, contextlib.ExitStack()
+        if OLD in sys.modules and pl.__name__ != OLD:  # its trainer checks the class at once
+            sys.modules[OLD].strategies.SingleDeviceStrategy.register(type(self))
+        self._options: dict[str, Any] = {
+            "microbatches": microbatches,
+            "max_microbatch_size": max_microbatch_size,
+            "reduction": reduction,
+            "hooks_use_batch": hooks_use_batch,
+        }
+        self._preparing = contextlib.ExitStack()
+        self._surrounded = contextlib.ExitStack()
+        self._in_script_setup = self._avoids_collectives = False
         self._fit: Fit | None = None
         self._postponed: list[Any] = []
         self.parallel_devices: list[Any] = []  # the trainer sets this and the number of nodes
@@ -91,24 +102,45 @@ class _Hooks:
         return self.parallel_devices[0]
 
     @property
-    def is_global_zero(self) -> Any:
+    def is_global_zero(self) -> bool:
         """True in the main worker, and in every worker until the run has begun."""
-        return self._fit.run.is_main if self._fit else not _has_joined() or _script().is_main
+        self._note_read()
+        return not _has_joined() or _script().is_main
+
+    def _note_read(self) -> None:
+        """Tell the run that the rank was read. Before the first step, only the script's hooks count."""
+        if self._in_script_setup or not _script().main.in_setup:
+            _script().read_is_main()
+
+    @contextlib.contextmanager
+    def _script_setup(self) -> Iterator[None]:
+        """Run one of the script's hooks that a successor of the main worker repeats in rank zero."""
+        self._in_script_setup = True
+        self._update_rank()
+        try:
+            yield
+        finally:
+            self._in_script_setup = False
+            self._update_rank()
 
     def connect(self, model: Any) -> None:
-        is_old = any(base.__module__.startswith(_OLD) for base in type(model).__mro__)
-        base = import_module(_OLD if is_old else _NEW).strategies.SingleDeviceStrategy
+        is_old = any(base.__module__.startswith(OLD) for base in type(model).__mro__)
+        base = import_module(OLD if is_old else NEW).strategies.SingleDeviceStrategy
         if base not in type(self).__mro__:
             self.__class__ = type("Strategy", (_Hooks, base), {})
         self._base.connect(model)
 
     def setup_environment(self) -> None:
         trainer = self.lightning_module.trainer
-        warn_if_untested("lightning", _pl.__version__)
+        warn_if_untested("lightning", pl.__version__)
         if trainer.state.fn == "fit" and (problems := list(self._problems(trainer))):
             raise UserError(f"paramserver.lightning does not support {'; '.join(problems)}")
         self._base.setup_environment()
-        self._follow_main(is_new=True)
+        if not isinstance(trainer, _LocalLogDirectory):
+            trainer.__class__ = type(
+                type(trainer).__name__, (_LocalLogDirectory, type(trainer)), {}
+            )
+        self._update_rank(is_new=True)
         if not (_has_joined() or _script().is_local):
             # LightningCLI saves its configuration among the logs, whose directory is not known yet.
             for callback in trainer.callbacks:
@@ -125,43 +157,48 @@ class _Hooks:
             yield "manual optimization: write that loop with paramserver.torch"
         if "dataloader_iter" in inspect.signature(module.training_step).parameters:
             yield "a training_step with dataloader_iter: take the batch instead"
-        if not module.backward.__module__.endswith(".core.module"):
+        if not hooks.is_from_lightning(module.backward):
             yield "a module's own backward(): use on_before_backward or on_after_backward"
-        if getattr(trainer, "_val_check_time_interval", None) is not None:
+        if internals.validates_by_time(trainer):
             yield "a time as val_check_interval: pass a number of batches"
         if settings is not None and settings.mode == "diloco":
             yield "DiLoCo: write the loop with paramserver.torch"
         for callback in trainer.callbacks:
-            if any(base.__name__ in REFUSED_CALLBACKS for base in type(callback).__mro__):
+            if hooks.is_a(callback, *REFUSED_CALLBACKS):
                 yield f"{type(callback).__name__}, whose changes a joining worker would miss"
 
     def barrier(self, name: str | None = None) -> None:
         self._preparing.close()  # the first barrier follows prepare_data()
-        if not _is_from_lightning():
-            self._exchange(None)
+        if self._is_collective and name not in internals.OWN_BARRIERS:
+            _script().barrier()
+            self._update_rank()
 
     def on_exception(self, exception: BaseException) -> None:
         self._preparing.__exit__(type(exception), exception, None)
+        self._surrounded.close()
 
     def setup(self, trainer: Any) -> None:
         self._base.setup(trainer)
         if trainer.state.fn != "fit":
             return
         check_whole_model(self.lightning_module)
-        for one in self.lightning_module.modules():
-            if hasattr(one, "_enable_compute_groups"):  # each worker would find other groups
-                one._enable_compute_groups = one._groups_checked = False
-        self._fit = Fit(trainer, self._reduction, **self._options)
-        trainer.fit_loop.run = partial(self._run, self._fit, trainer)
-        self._follow_main(is_new=True)
+        logs.disable_compute_groups(self.lightning_module)
+        self._fit = Fit(trainer, self._update_rank, **self._options)
+        internals.replace_fit_loop(trainer, partial(self._run, self._fit, trainer))
+        for owner, name in hooks.defined_by_script(trainer, hooks.SETUP_HOOKS):
+            self._surrounded.callback(hooks.surround_next_call(owner, name, self._script_setup))
+        self._update_rank(is_new=True)
         while self._postponed and not _script().is_catching_up:
             (callback := self._postponed.pop()).already_saved = False
-            callback.setup(trainer, self.lightning_module, "fit")
+            with self.without_collectives():  # which a worker that catches up would not make
+                callback.setup(trainer, self.lightning_module, "fit")
+            callback.already_saved = True
 
     def _run(self, fit: Fit, trainer: Any) -> None:
         if not (script := _script()).is_local:
-            trainer._signal_connector.teardown()  # on SIGTERM, the worker leaves at a boundary instead
-        fit.loop(self._follow_main)
+            internals.remove_signal_handlers(trainer)  # on SIGTERM, the worker leaves at a boundary
+        with self._surrounded:
+            fit.loop()
         # The script may load the best checkpoint next, also in a worker that has skipped this fit.
         for index, callback in enumerate(trainer.checkpoint_callbacks):
             for name in ("best_model_path", "last_model_path"):
@@ -171,33 +208,49 @@ class _Hooks:
                 if path := getattr(fit.run.state, key, ""):
                     setattr(callback, name, path)
                     copy_to_all_hosts(script, Path(path))
-        self._follow_main()
+        self._update_rank()
 
     def process_dataloader(self, dataloader: Any) -> Any:
         trainer = self.lightning_module.trainer
         # In any other epoch, Lightning begins the pass twice, and the first time draws a seed too.
-        is_first = not trainer.current_epoch or trainer.fit_loop.is_resuming
-        return Unopened(dataloader) if trainer.training and is_first else dataloader
+        is_first = not trainer.current_epoch or internals.is_resuming(trainer)
+        return internals.Unopened(dataloader) if trainer.training and is_first else dataloader
 
     def training_step(self, batch: Any, *index: int) -> Any:
         assert self._fit is not None
-        output = self._fit.step(batch, lambda part: self._base.training_step(part, *index))
-        self._follow_main()
+        output = self._fit.steps.compute(batch, lambda part: self._base.training_step(part, *index))
+        self._update_rank()
         return output
 
+    @contextlib.contextmanager
+    def without_collectives(self) -> Iterator[None]:
+        """Let the broadcasts and barriers of a block return at once."""
+        before, self._avoids_collectives = self._avoids_collectives, True
+        try:
+            yield
+        finally:
+            self._avoids_collectives = before
+
+    @property
+    def _is_collective(self) -> bool:
+        if self._avoids_collectives or self.lightning_module is None:
+            return False
+        return _has_joined() and not self.lightning_module.trainer.interrupted
+
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return the main worker's value. Lightning's own are equal already, except its decisions."""
-        return self._exchange(obj)[0] if isinstance(obj, bool) or not _is_from_lightning() else obj
+        """Return the main worker's value."""
+        if not self._is_collective:
+            return obj
+        value = _script().broadcast(obj)
+        self._update_rank()
+        return value
 
     def reduce_boolean_decision(self, decision: Any, all: bool = True) -> bool:
-        return bool((min if all else max)(self._exchange(bool(decision))))
-
-    def _exchange(self, value: Any) -> list[Any]:
-        if not _has_joined() or self.lightning_module.trainer.interrupted:
-            return [value]
-        values = _script().exchange("a broadcast, barrier or decision of the trainer", value)
-        self._follow_main()
-        return list(values.values())
+        if not self._is_collective:
+            return bool(decision)
+        decisions = _script().exchange("a decision of the trainer", bool(decision)).values()
+        self._update_rank()
+        return bool(min(decisions) if all else max(decisions))
 
     def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
         def save() -> None:
@@ -224,20 +277,23 @@ class _Hooks:
                 work()
         elif not _script().is_catching_up:
             in_main_worker(_script(), label, work)
-            self._follow_main()
+            self._update_rank()
 
-    def _follow_main(self, *, is_new: bool = False) -> None:
+    def _update_rank(self, *, is_new: bool = False) -> None:
         """Let only the main worker's loggers work. Unless ``is_new``, they continue their files."""
-        script, ranked = _script(), _pl.utilities.rank_zero_only
+        script, ranked = _script(), pl.utilities.rank_zero_only
         is_main = script.is_main if _has_joined() else script.is_local
-        was_main, ranked.rank = not ranked.rank, int(not is_main or script.is_catching_up)
-        if not (ranked.rank or was_main or is_new):
+        is_active = is_main and (self._in_script_setup or not script.is_catching_up)
+        was_active = not ranked.rank
+        ranked.rank = _Rank(not is_active)
+        ranked.rank.on_read = weakref.WeakMethod(self._note_read)
+        if is_active and not (was_active or is_new):
             for logger in self.lightning_module.trainer.loggers:
-                if any(base.__name__ == "CSVLogger" for base in type(logger).__mro__):
-                    _continue_csv(logger)
+                if hooks.is_a(logger, "CSVLogger"):
+                    internals.continue_csv(logger)
 
 
-class Strategy(_Hooks, _pl.strategies.SingleDeviceStrategy):  # type: ignore[name-defined]
+class Strategy(_Hooks, pl.strategies.SingleDeviceStrategy):  # type: ignore[name-defined]
     """Trains on the workers of a run. Start the script with ``paramserver run``, or with ``python``.
 
     It works with both ``lightning`` and ``pytorch_lightning``. A batch has the examples that it has in
@@ -248,6 +304,9 @@ class Strategy(_Hooks, _pl.strategies.SingleDeviceStrategy):  # type: ignore[nam
             fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time.
         reduction: "mean", or "sum" if the loss is a sum over the examples.
+        hooks_use_batch: False if hooks such as ``on_train_batch_end`` use neither the batch nor any
+            output but the loss. They then get an empty tensor, and each worker loads only its own
+            microbatches, as it does if the script has no such hook.
 
     Raises:
         UserError: In ``Trainer.fit``, if the module or a setting is not supported. The message names
@@ -259,13 +318,3 @@ class Strategy(_Hooks, _pl.strategies.SingleDeviceStrategy):  # type: ignore[nam
         trainer.fit(model, loader)
         ```
     """
-
-
-def _continue_csv(logger: Any) -> None:
-    """Open a ``CSVLogger`` on the rows that an earlier main worker wrote. It would delete them."""
-    if (path := Path(logger.log_dir, "metrics.csv")).exists():
-        header = next(csv.reader(path.read_text().splitlines()[:1]), [])
-        kept, logger._experiment = path.replace(path.with_suffix(".kept")), None
-        with warnings.catch_warnings(action="ignore"):  # that the directory is not empty
-            logger.experiment.metrics_keys = header
-        kept.replace(path)

@@ -1,0 +1,217 @@
+"""One call of Lightning's ``Trainer.fit``, with its epochs and batches drawn from the run's loops.
+
+Lightning has no extension point for its loops, and its own resumption neither continues a data loader
+nor keeps an epoch's metrics. So `Fit.loop` replaces the two ``while`` statements of those loops, and
+calls Lightning's methods for their bodies. Every hook then runs in every worker, as in one process,
+except ``training_step``, which runs once for each of a worker's microbatches.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from nodes.frameworks.adapters.decisions import Decisions
+from nodes.frameworks.adapters.lightning import hooks, internals, logs
+from nodes.frameworks.adapters.lightning.step import Steps
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import Attributes, decode, encode
+from nodes.frameworks.state.framework import LOCAL
+from nodes.frameworks.torch.run import prepare
+from nodes.frameworks.torch.state import TORCH
+
+MAX_EPOCHS = 1_000_000
+"""Stands for ``max_epochs=-1``."""
+_END = object()
+
+
+class _Batches:
+    """The whole batches of a ``CombinedLoader``. Without a length, it looks ahead as Lightning does."""
+
+    def __init__(self, loader: Any, *, looks_ahead: bool) -> None:
+        self._loader, self._looks_ahead, self.is_last = loader, looks_ahead, False
+        for name in ("dataset", "sampler", "batch_sampler", "num_workers"):  # for their generators
+            setattr(self, name, getattr(loader.iterables, name, None))
+        for index, one in enumerate(loader.flattened):
+            setattr(self, f"generator_{index}", getattr(one, "generator", None))
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = (batch for batch, _, _ in self._loader)
+        following = next(batches, _END) if self._looks_ahead else _END
+        while (batch := following) is not _END:
+            following = next(batches, _END)
+            self.is_last = following is _END
+            yield batch
+        yield from batches
+
+
+class Fit:
+    """Joins the run for one ``Trainer.fit``, and has the state that the trainer's objects lack.
+
+    Args:
+        trainer: A trainer whose model is on its device, and has its optimizer.
+        update_rank: Is called wherever the main worker may have changed.
+        reduction: See `Strategy`.
+        hooks_use_batch: See `Strategy`.
+        **options: The arguments of `prepare`.
+
+    Attributes:
+        run: The run.
+        steps: Computes its steps.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        update_rank: Callable[[], None],
+        *,
+        reduction: str,
+        hooks_use_batch: bool,
+        **options: Any,
+    ) -> None:
+        self._trainer, self._module = trainer, trainer.lightning_module
+        self._script = script_of(TORCH)
+        self._update_rank = update_rank
+        self._loops = internals.Loops(trainer)
+        self._saved: Any = None
+        self._first_epoch: int | None = None
+        self._has_begun = False
+        owners = hooks.owners_of(trainer)
+        self._owners = {f"{type(one).__name__} {i}": one for i, one in enumerate(owners)}
+        objects = [self._module, *trainer.optimizers, *filter(None, [trainer.scaler])]
+        objects += [config.scheduler for config in trainer.lr_scheduler_configs]
+        self.run = prepare(*objects, self, *self._attributes(), **options)
+        self.run._saves_after_last_step = True
+        hooks_use_batch = hooks_use_batch and hooks.receive_batches(trainer)
+        self.steps = Steps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
+        callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]
+        self._decisions = Decisions(self._script, [self._module, *callbacks])
+        directories = internals.get_directories(trainer)
+        internals.set_directories(trainer, *self._script.from_main("the logs' place", directories))
+
+    def _attributes(self) -> Iterator[Attributes]:
+        """Yield the attributes of all that has hooks. A large one may be an average of the weights."""
+        trainer = self._trainer
+        ignored = {*internals.NOT_STATE, *vars(torch.nn.Module())}
+        yield Attributes(self._module, ignored, max_bytes=sys.maxsize)
+        for callback in trainer.callbacks:
+            if callback is not trainer.progress_bar_callback:
+                yield Attributes(callback, internals.NOT_STATE, max_bytes=sys.maxsize)
+        if trainer.datamodule is not None:
+            yield Attributes(trainer.datamodule)
+
+    # The loops
+
+    def loop(self) -> None:
+        """Run the epochs."""
+        trainer, loops = self._trainer, self._loops
+        loops.set_up_data()
+        # A joining worker may have skipped an earlier fit of this trainer, so its counters say nothing.
+        if self._first_epoch is None and loops.has_nothing_to_do():
+            return
+        loops.begin_fit()
+        self._has_begun = True
+        self._follow_main()
+        if (first := self._first_epoch) is None:
+            first = self._first_epoch = trainer.current_epoch
+        last = trainer.max_epochs if trainer.max_epochs >= 0 else MAX_EPOCHS
+        for epoch in self.run.epochs(range(first, last)):
+            if self._script.is_catching_up:  # the epoch's opening hooks need its number
+                self.load_state_dict(self._saved)
+                if epoch > first:
+                    loops.repeat_reload(epoch)
+            elif loops.is_fit_done():
+                break
+            self._update_rank()
+            loops.begin_epoch()
+            self._follow_main()
+            self._train_epoch()
+            self._update_rank()
+            loops.end_epoch()
+            self._follow_main()
+            metrics = {k: float(v) for k, v in trainer.callback_metrics.items() if v.numel() == 1}
+            self._script.group.report_metrics(metrics)
+        else:
+            loops.is_fit_done()  # which prints why
+        self._update_rank()
+        loops.end_fit()
+
+    def _train_epoch(self) -> None:
+        loops, combined = self._loops, self._loops.loader
+        length = self._trainer.num_training_batches
+        data = batches = _Batches(combined, looks_ahead=length == math.inf)
+        is_one_loader = combined.iterables is combined.flattened[0]
+        if is_one_loader and length < math.inf and not self.steps.hooks_use_batch:
+            data = combined.iterables  # each worker then loads only its own microbatches
+        for count, batch in enumerate(self.run.steps(data, until=loops.is_epoch_done)):
+            self._update_rank()
+            if not count:
+                self._report_length()
+            if batch.index + 1 == self._script.loops[-1].stop:  # `paramserver check` cuts it here
+                loops.end_epoch_after_next_batch()
+            is_last = (
+                batches.is_last or loops.batches_begun + 1 >= self._trainer.num_training_batches
+            )
+            loops.train_batch(
+                self.steps.begin(batch), is_last=is_last, after_hooks=self._follow_main
+            )
+
+    def _follow_main(self) -> None:
+        """Take the main worker's ``should_stop``, and what its hooks have changed."""
+        label = f"trainer.should_stop in step {self.run.step}"
+        self._trainer.should_stop = self._decisions.follow(label, bool(self._trainer.should_stop))
+        self._update_rank()
+
+    def _report_length(self) -> None:
+        trainer, progress = self._trainer, self._script.progress
+        length, ready = trainer.num_training_batches, self._loops.batches_begun
+        epochs = trainer.max_epochs - trainer.current_epoch if trainer.max_epochs >= 0 else math.inf
+        steps = trainer.max_steps - trainer.global_step if trainer.max_steps >= 0 else math.inf
+        left = min(epochs * length - ready, steps * trainer.accumulate_grad_batches)
+        epochs = min(epochs, -(-(left + ready) // length))
+        totals = progress.steps + left, progress.epochs + epochs
+        self._script.group.report_length(*(int(n) if math.isfinite(n) else None for n in totals))
+
+    # The state
+
+    def _metrics(self) -> Iterator[tuple[str, Any]]:
+        """Yield the torchmetrics of the module and of the callbacks, with their names."""
+        for label, owner in self._owners.items():
+            for key, value in ({"": owner} if owner is self._module else vars(owner)).items():
+                if isinstance(value, torch.nn.Module):
+                    yield from (
+                        (f"{label}.{key}.{k}", v) for k, v in logs.metrics_of(value).items()
+                    )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state. The workers do not compare it, because callbacks may measure times."""
+        tree = {
+            "directories": internals.get_directories(self._trainer),
+            "first_epoch": self._first_epoch,
+            "loops": self._loops.save(),
+            "metrics": {name: logs.state_of(one) for name, one in self._metrics()},
+            "owners": [one.state_dict() for one in list(self._owners.values())[1:]],
+        }
+        # Encoded, it is not loaded in place. As a tensor, it counts toward the limits on sizes.
+        data = bytearray(encode(tree, TORCH, "the trainer's state"))
+        return {LOCAL: torch.frombuffer(data, dtype=torch.uint8)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Adopt another worker's state. The set-up before the epochs still sees the initial one."""
+        self._saved = state
+        tree = decode(state[LOCAL].numpy().tobytes(), TORCH)
+        internals.set_directories(self._trainer, *tree["directories"])
+        internals.forget_metric_addresses(self._module)
+        self._first_epoch = tree["first_epoch"]
+        if not self._has_begun:
+            return
+        for name, metric in self._metrics():
+            vars(metric).update(tree["metrics"].get(name, {}))
+        self._loops.load(tree["loops"])
+        for owner, values in zip(list(self._owners.values())[1:], tree["owners"], strict=True):
+            if values:
+                owner.load_state_dict(values)

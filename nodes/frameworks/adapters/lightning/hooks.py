@@ -1,0 +1,81 @@
+"""Imports Lightning, and finds the hooks that the script defines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from functools import wraps
+from importlib.util import find_spec
+from typing import Any
+
+from paramserver.base import import_optional
+
+NEW, OLD = "lightning.pytorch", "pytorch_lightning"
+"""Lightning is published under two names, whose classes are unrelated."""
+pl = import_optional(
+    OLD if find_spec(OLD) and not find_spec("lightning") else NEW,
+    "paramserver.lightning",
+    "lightning",
+)
+SETUP_HOOKS = ("on_fit_start", "on_train_start")
+BATCH_HOOKS = (
+    "on_before_batch_transfer",
+    "transfer_batch_to_device",
+    "on_after_batch_transfer",
+    "on_train_batch_start",
+    "on_train_batch_end",
+)
+
+
+def is_from_lightning(definition: Any) -> bool:
+    """Return True for a class or function of Lightning itself."""
+    package = str(getattr(definition, "__module__", "")).partition(".")[0]
+    return package in ("lightning", "lightning_fabric", OLD)
+
+
+def is_a(value: object, *class_names: str) -> bool:
+    """Return True for an instance of a class with one of these names, from either package."""
+    return any(base.__name__ in class_names for base in type(value).__mro__)
+
+
+def owners_of(trainer: Any) -> list[Any]:
+    """Return the objects that have hooks, with the module first."""
+    datamodules = [] if trainer.datamodule is None else [trainer.datamodule]
+    return [trainer.lightning_module, *trainer.callbacks, *datamodules]
+
+
+def defined_by_script(trainer: Any, names: Iterable[str]) -> list[tuple[Any, str]]:
+    """Return the owner and name of each hook with one of these names that is not Lightning's own."""
+    return [
+        (owner, name)
+        for name in names
+        for owner in owners_of(trainer)
+        if hasattr(owner, name) and not is_from_lightning(getattr(owner, name))
+    ]
+
+
+def receive_batches(trainer: Any) -> bool:
+    """Return True if a hook may use a training batch, or its outputs."""
+    measures_batches = any(is_a(callback, "ThroughputMonitor") for callback in trainer.callbacks)
+    return measures_batches or bool(defined_by_script(trainer, BATCH_HOOKS))
+
+
+def surround_next_call(
+    owner: Any, name: str, context: Callable[[], AbstractContextManager[None]]
+) -> Callable[[], None]:
+    """Let the next call of a hook run in a context, and return a function that cancels that."""
+    hook = getattr(owner, name)
+    original = {name: hook} if name in vars(owner) else {}  # as in a LambdaCallback
+
+    def restore() -> None:
+        vars(owner).pop(name, None)
+        vars(owner).update(original)
+
+    @wraps(hook)
+    def call(*arguments: Any, **options: Any) -> Any:
+        restore()
+        with context():
+            return hook(*arguments, **options)
+
+    vars(owner)[name] = call
+    return restore

@@ -1,0 +1,163 @@
+"""Computes one step of a ``Trainer`` in microbatches, with the trainer's own ``training_step``.
+
+The trainer adds up the losses of a step's batches. Depending on the model and the subclass, a loss is a
+mean over its batch, or a sum that is divided by the whole step's ``num_items_in_batch``. One rule
+suits both. A microbatch has a *share* of its batch's weight, and both its loss and that divisor are
+multiplied by the share. That weights a mean, and leaves the quotient as it is. A whole batch has the
+share 1, so it is computed exactly as in one process.
+
+The weight is the script's ``loss_weight``, or else the number of labels, or else that of the examples.
+The run's split check verifies it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from nodes.frameworks.adapters.tallies import Tallies
+from nodes.frameworks.adapters.transformers import internals
+from nodes.frameworks.loop import Batch
+from nodes.frameworks.torch.run import TorchRun
+from paramserver.errors import UserError
+
+IGNORED_LABEL = -100
+LossWeight = Callable[[Any], Any]
+"""Maps a collated batch to the number by which its summed loss is divided."""
+
+
+class Steps:
+    """Computes the steps of one call of ``train``.
+
+    Args:
+        trainer: The trainer.
+        original: Has the trainer's own ``training_step`` and ``get_batch_samples``.
+        run: The run.
+        loss_weight: See `prepare`.
+
+    Attributes:
+        logs: In a microbatch, what the trainer has logged in it, and otherwise None.
+    """
+
+    def __init__(
+        self, trainer: Any, original: Any, run: TorchRun, loss_weight: LossWeight | None
+    ) -> None:
+        self._trainer = trainer
+        self._original = original
+        self._run = run
+        self._loss_weight = loss_weight
+        self._after_backward = contextlib.ExitStack()
+        self.logs: list[Any] | None = None
+        run._falls_back_to_whole_batches = True
+        run._split_remedy = (
+            "if the loss is a weighted mean, pass prepare() a function that returns its divisor, as "
+            "loss_weight=; otherwise, raise gradient_accumulation_steps to use more workers"
+        )
+        run._repeat_remedy = "use the global random generators, and update state in a callback"
+
+    def compute(self, model: Any, batch: Batch, batches: int) -> Any:
+        """Compute a step's first ``batches`` batches with the other workers, and return its loss."""
+        trainer = self._trainer
+        trainer.current_gradient_accumulation_steps = batches
+        owners = {type(trainer).__name__: trainer, "state": trainer.state}
+        tallies = Tallies(owners, internals.COUNTERS)
+        microbatches = batch.microbatches("Trainer.training_step", count=self._count)
+        with contextlib.closing(microbatches):
+            for loaded in microbatches:
+                logs = self._compute_microbatch(model, loaded, batch, batches)
+                self._run.output((tallies.take_back(), logs))  # the run discards that of a probe
+        trainer.model.train()  # as training_step has done, unless this worker had no microbatch
+        trainer.optimizer.train()
+        for changes, logs in batch.outputs:
+            tallies.apply(changes)
+            internals.update_token_metric(trainer)
+            for entry in logs:
+                trainer.log(entry)
+        loss = batch.loss * trainer.accelerator.gradient_accumulation_steps  # see `_backward`
+        return loss.to(trainer.args.device, torch.float32)
+
+    def _sample(self, loaded: Any) -> tuple[Any, Any, float | None]:
+        """Return a microbatch's inputs, its ``num_items_in_batch`` and its weight, if it has those."""
+        # The batch is copied, because the trainer may pop its labels.
+        (inputs,), items = self._original.get_batch_samples(
+            iter([copy.copy(loaded)]), 1, self._trainer.args.device
+        )
+        labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
+        weight = items
+        if self._loss_weight is not None:
+            weight = self._loss_weight(inputs)
+        elif items is None and isinstance(labels, torch.Tensor):
+            weight = internals.predicted_labels(self._trainer, labels).ne(IGNORED_LABEL).sum()
+        return inputs, items, None if weight is None else float(weight)
+
+    def _count(self, loaded: Any) -> tuple[float, float]:
+        _, items, weight = self._sample(loaded)
+        return float(items or 0), weight or 0.0
+
+    def _compute_microbatch(self, model: Any, loaded: Any, batch: Batch, batches: int) -> list[Any]:
+        """Call the trainer's ``training_step``, and return what it has logged."""
+        trainer, microbatch = self._trainer, self._run._current_microbatch("training_step")
+        if microbatch.batch >= batches:
+            return []
+        inputs, items, weight = self._sample(loaded)
+        if microbatch.is_probe:  # the step is not counted yet, and only proportions matter
+            share = microbatch.examples if weight is None else weight
+            step_items = 1.0
+        else:
+            _, batch_weight = batch.counts[microbatch.batch]
+            is_weighted = weight is not None and batch_weight > 0 and microbatch.fraction < 1
+            share = (weight or 0.0) / batch_weight if is_weighted else microbatch.fraction
+            step_items = sum(count for count, _ in batch.counts[:batches])
+        if items is not None:
+            items = items * 0 + step_items * share  # a tensor stays one, on its device
+        trainer.accelerator.backward = partial(self._backward, share)
+        logs = self.logs = []
+        try:
+            with self._after_backward:
+                self._original.training_step(model, inputs, items)
+        finally:
+            self.logs = None
+            del trainer.accelerator.backward
+        trainer.current_flos += float(trainer.floating_point_ops(loaded))
+        internals.count_input_tokens(trainer, loaded)
+        return logs
+
+    def _backward(self, share: float, loss: Any, **options: Any) -> None:
+        """Stand in for ``accelerator.backward``."""
+        run, accelerator = self._run, self._trainer.accelerator
+        self._after_backward.close()
+        loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
+        if accelerator.scaler is not None:
+            loss = accelerator.scaler.scale(loss)
+        # A mean over no labels is NaN, which only the weight 0 keeps out of the step.
+        if run._current_microbatch("backward()").is_probe or not share:
+            run.backward(loss, weight=share, **options)
+        else:
+            run.backward(loss * share, reduction="sum", **options)
+        self._after_backward.enter_context(_GradientGuard(type(self._trainer).__name__))
+
+
+class _GradientGuard(TorchFunctionMode):
+    """Refuses the use of a parameter's ``.grad``, which the run takes during the backward pass."""
+
+    def __init__(self, trainer_name: str) -> None:
+        super().__init__()
+        self._trainer_name = trainer_name
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if (
+            not torch.compiler.is_compiling()
+            and getattr(func, "__self__", None) is torch.Tensor.grad
+            and isinstance(args[0], torch.nn.Parameter)
+        ):
+            raise UserError(
+                f"{self._trainer_name} has a training_step that uses .grad, but the gradients are not "
+                "added up there yet: do that in a callback's on_pre_optimizer_step"
+            )
+        return func(*args, **(kwargs or {}))

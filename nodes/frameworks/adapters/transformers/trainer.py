@@ -1,0 +1,235 @@
+"""`prepare`, and the public methods of ``Trainer`` that it overrides.
+
+- ``get_batch_samples`` draws the step from `Run.steps`, and returns placeholders for its batches.
+- ``training_step`` computes this worker's microbatches for the first placeholder. Clipping, the
+  optimizer and the callbacks then have the whole step's gradient.
+- The methods that write files do so in the main worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Callable, Iterator
+from functools import cache, partial, wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from transformers import Trainer
+
+from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
+from nodes.frameworks.adapters.files import staged
+from nodes.frameworks.adapters.transformers import internals, ranks
+from nodes.frameworks.adapters.transformers.step import LossWeight, Steps
+from nodes.frameworks.adapters.transformers.training import (
+    Placeholder,
+    Training,
+    attributes_of_callbacks,
+    is_from_library,
+    is_reporter,
+)
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.torch import run as torch_run
+from nodes.frameworks.torch.state import TORCH
+from paramserver.errors import UserError
+
+GENERATING_TRAINERS = ("GRPO", "RLOO", "PPO", "OnlineDPO", "Distillation", "GOLD", "SDPO", "SDFT")
+"""TRL's trainers that keep generated samples from one step to the next, by the start of their names."""
+COMPARING_TRAINERS = ("SentenceTransformerTrainer", "SparseEncoderTrainer", "KTOTrainer")
+"""The trainers whose batches stay whole, because their losses compare examples.
+
+The split check could miss that: each dataset may have its own loss, and KTO's comparison starts at 0.
+"""
+
+
+def prepare(
+    trainer: Any,
+    *,
+    microbatches: int | None = None,
+    max_microbatch_size: int | None = None,
+    loss_weight: LossWeight | None = None,
+) -> Any:
+    """Connect a ``Trainer`` to its run. Start the script with ``paramserver run``, or with ``python``.
+
+    A step has the examples that it has in one process, however many workers there are:
+    ``per_device_train_batch_size`` times ``gradient_accumulation_steps``.
+
+    Args:
+        trainer: A ``transformers.Trainer``, or an instance of a subclass. It is changed in place.
+        microbatches: The number of parts in which a step is computed, which is rounded up to a multiple
+            of ``gradient_accumulation_steps``; by default the run chooses it. A fixed number makes the
+            result bit-identical for any number of workers.
+        max_microbatch_size: The most examples that this worker computes at a time.
+        loss_weight: Takes a collated batch, and returns the number by which its summed loss is divided,
+            such as the sum of its class weights. The default is the number of labels other than -100
+            or, without labels, that of the examples. If the weight is wrong, batches stay whole.
+
+    Returns:
+        The trainer.
+
+    Raises:
+        UserError: The trainer or one of its arguments is not supported. The message names it.
+
+    Example:
+        ```python
+        trainer = Trainer(model, args, train_dataset=data)
+        paramserver.transformers.prepare(trainer)
+        trainer.train()
+        ```
+    """
+    warn_if_untested("transformers", transformers.__version__)
+    if not isinstance(trainer, Trainer) or isinstance(trainer, _ElasticTrainer):
+        raise UserError("prepare() needs a transformers.Trainer that it has not been given before")
+    refuse_sharding(fsdp=trainer.is_fsdp_enabled, deepspeed=trainer.is_deepspeed_enabled)
+    check_whole_model(trainer.model)
+    if problems := list(_problems(trainer)):
+        raise UserError(f"{type(trainer).__name__} cannot train in a run: {'; '.join(problems)}")
+    batches = trainer.args.gradient_accumulation_steps
+    names = {cls.__name__ for cls in type(trainer).__mro__}
+    if microbatches is None and names & {*COMPARING_TRAINERS}:
+        microbatches = batches
+    trainer._declared_weight = loss_weight
+    trainer._join = partial(
+        torch_run.prepare,
+        microbatches=microbatches and -(-microbatches // batches) * batches,
+        max_microbatch_size=max_microbatch_size,
+    )
+    # From here on, a worker knows whether it is the main one.
+    trainer._join(trainer.model, *attributes_of_callbacks(trainer))
+    own = [] if type(trainer) is Trainer else [type(trainer)]
+    ranks.extend(trainer, _ElasticTrainer, *own, internals.StagingTrainer)
+    ranks.extend(trainer.args, ranks.Arguments, type(trainer.args))
+    ranks.extend(trainer.accelerator, ranks.Accelerator, type(trainer.accelerator))
+    trainer.callback_handler.call_event = trainer._call_event
+    return trainer
+
+
+def _problems(trainer: Any) -> Iterator[str]:
+    args, classes = trainer.args, type(trainer).__mro__
+    subclasses = classes[: classes.index(Trainer)]
+    names = [one.__name__.removeprefix("Async") for one in subclasses if "trl" in one.__module__]
+    if any(name.startswith(GENERATING_TRAINERS) for name in names):
+        yield "it keeps generated samples between steps, which other workers would lack"
+    if any(internals.LOOP_METHODS & vars(one).keys() for one in subclasses):
+        yield "it replaces the training loop"
+    if args.world_size > 1 or args.n_gpu > 1:
+        yield "it uses several devices: start one worker for each, without torchrun or accelerate"
+    if args.auto_find_batch_size:
+        yield "auto_find_batch_size would give the workers different batches"
+    if "lomo" in args.optim or "layerwise" in args.optim:
+        yield f"the optimizer {args.optim.value} steps before the gradients are added up"
+
+
+@cache
+def _keep_saved_models(model_class: Any) -> None:
+    """Keep ``save_pretrained`` from replacing a model in a worker that has skipped its training.
+
+    Scripts rarely guard that call, because all ranks have the same weights under ``torchrun``.
+    """
+    if (save := getattr(model_class, "save_pretrained", None)) is None:
+        return
+
+    @wraps(save)
+    def save_unless_repeated(model: Any, *arguments: Any, **options: Any) -> Any:
+        directory = arguments[0] if arguments else options.get("save_directory")
+        if script_of(TORCH).main.is_repeating and directory and any(Path(directory).glob("*")):
+            return None
+        return save(model, *arguments, **options)
+
+    model_class.save_pretrained = save_unless_repeated
+
+
+class _ElasticTrainer(internals.PrivateOverrides):
+    """The public methods that `prepare` overrides in a trainer of any class."""
+
+    is_world_process_zero = is_local_process_zero = ranks.is_main
+
+    def train(self, resume_from_checkpoint: Any = None, *arguments: Any, **options: Any) -> Any:
+        if options.get("trial", arguments[0] if arguments else None) is not None:
+            raise UserError("hyperparameter_search is not supported: start one run for each trial")
+        if script_of(TORCH).is_catching_up:  # the run's state is newer, or the same
+            resume_from_checkpoint = None
+            _keep_saved_models(type(self.model))
+        create_steps = partial(Steps, self, super(), loss_weight=self._declared_weight)
+        self._training = Training(self, self._join, create_steps)
+        with contextlib.closing(self._training), ranks.read_by("library"):
+            return super().train(resume_from_checkpoint, *arguments, **options)
+
+    def evaluate(self, *arguments: Any, **options: Any) -> Any:
+        with ranks.read_by("library"):
+            return super().evaluate(*arguments, **options)
+
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> Any:
+        return self._training.draw(), None
+
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        if inputs.batch is None:
+            return torch.zeros((), device=self.args.device)
+        return self._training.steps.compute(model, inputs.batch, inputs.batches)
+
+    def floating_point_ops(self, inputs: Any) -> Any:
+        return 0 if isinstance(inputs, Placeholder) else super().floating_point_ops(inputs)
+
+    def log(self, logs: dict[str, float], *arguments: Any, **options: Any) -> None:
+        training = self._training
+        if training and training.steps and training.steps.logs is not None:
+            training.steps.logs.append(logs)
+        elif training and training.all_workers_log:
+            training.all_workers_log = False  # a callback may log in the main worker alone
+            super().log(logs, *arguments, **options)
+            training.follow_main()
+        else:
+            super().log(logs, *arguments, **options)
+
+    def evaluation_loop(self, *arguments: Any, **options: Any) -> Any:
+        """Give all workers the main one's metrics, so that unlike devices decide alike on them."""
+        if self._training is None or not (self.is_in_train and self.control.should_evaluate):
+            return super().evaluation_loop(*arguments, **options)
+        self._training.run._end_round()
+        output, script = super().evaluation_loop(*arguments, **options), script_of(TORCH)
+        numbers = {k: v for k, v in output.metrics.items() if isinstance(v, int | float)}
+        numbers = script.from_main(f"evaluating step {self.state.global_step}", numbers)
+        output.metrics.update(numbers)
+        script.group.report_metrics({name: float(value) for name, value in numbers.items()})
+        return output
+
+    def _call_event(self, event: str, args: Any, state: Any, control: Any, **options: Any) -> Any:
+        """Stand in for ``callback_handler.call_event``."""
+        script = script_of(TORCH)
+
+        def call(event: str, wanted: Callable[[Any], bool]) -> Any:
+            state.is_world_process_zero = state.is_local_process_zero = script.is_main
+            handler, result = copy.copy(self.callback_handler), control
+            for callback in list(filter(wanted, handler.callbacks)):
+                handler.callbacks = [callback]
+                is_setup = event == "on_train_begin" and not (
+                    is_from_library(callback) or is_reporter(callback)
+                )
+                with ranks.in_script_setup(state) if is_setup else ranks.read_by("library"):
+                    result = type(handler).call_event(
+                        handler, event, args, state, result, **options
+                    )
+            return result
+
+        if self._training is None or not self.is_in_train:
+            return call(event, lambda one: script.is_main or not is_reporter(one))
+        return self._training.on_event(event, call)
+
+    def save_metrics(self, *arguments: Any, **options: Any) -> None:
+        self._write(partial(super().save_metrics, *arguments, **options), "all_results.json")
+
+    def save_state(self) -> None:
+        self._write(super().save_state)
+
+    @ranks.read_by("library")
+    def _write(self, write: Callable[[], None], *updated: str) -> None:
+        if ranks.is_main():
+            output_dir = self.args.output_dir
+            try:
+                with staged(output_dir, updated=updated) as staging:
+                    self.args.output_dir = str(staging)
+                    write()
+            finally:
+                self.args.output_dir = output_dir
