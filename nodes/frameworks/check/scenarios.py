@@ -152,7 +152,9 @@ def _incidents(run: Observation) -> list[Finding]:
             return Finding("failure", f"a new worker was turned away: {record.text}")
         return Finding("failure", f"a worker failed: {record.text}")
 
-    records = run.select("warning", "deferred", "turned_away", "failed")
+    # Each further try of a new worker gives nearly the same reason.
+    rejections = run.select("turned_away") or run.select("deferred")
+    records = rejections[:1] + run.select("failed", "warning")
     findings = [describe(record) for record in records if record.text not in (run.error or "")]
     if run.restarts:
         findings.append(Finding("remark", "the run had to restart from its last checkpoint"))

@@ -16,7 +16,7 @@ from pathlib import Path
 from nodes.frameworks.check import scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
 from nodes.frameworks.check.contents import read_content, read_weights
-from nodes.frameworks.check.journal import VARIABLE, Instructions, Journal
+from nodes.frameworks.check.journal import VARIABLE, Instructions, Journal, Record
 from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
 from nodes.frameworks.check.workspace import Workspace, absolute
 from nodes.frameworks.command import ScriptCommand
@@ -136,6 +136,9 @@ class CheckSession:
                 result = self._train(scenario, journal, resumes=True)
         finally:
             draw_status("")
+        for line in self._log(scenario):
+            if line.startswith("warning: "):  # the driver's own, which no worker has recorded
+                journal.append(Record("warning", text=line.removeprefix("warning: ")))
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)
