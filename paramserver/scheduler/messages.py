@@ -293,7 +293,7 @@ class TimeBreakdown(NamedTuple):
 
 Place = Literal["prepare", "epoch_start", "step", "loop_end"]
 """Where a script's boundary is: at its first ``prepare``, before an epoch's opening code, between two
-steps, or at the end of a loop over steps.
+steps, or as the last boundary of a loop over steps.
 """
 
 
@@ -307,7 +307,7 @@ class ReplicaPlan(NamedTuple):
         main: The main worker, or None while that role is vacant.
         source: The member that saves the state and reports the progress. It is the main worker if that
             is confirmed, and otherwise the oldest member.
-        holds: The places at which the members must wait for a plan that lets them go on.
+        hold: The place at which the members must wait for a plan that lets them go on.
         restarting: The member that must start its script again, in order to become the main worker.
     """
 
@@ -316,7 +316,7 @@ class ReplicaPlan(NamedTuple):
     shares: list[Increment]
     main: PeerId | None = None
     source: PeerId | None = None
-    holds: list[Place] = []  # noqa: RUF012
+    hold: Place | None = None
     restarting: PeerId | None = None
 
     @property
@@ -375,8 +375,8 @@ class ReplicaProgress(NamedTuple):
         published_at: The place at which it has saved the state for ``published``.
         longest_in_script: The longest time that its script has taken between two collectives.
         confirmed: True once it has shown that it agrees with the older workers.
-        failed_at: The place at which its previous process had joined, if that was not admitted.
-        holding: The place at which it waits because of `ReplicaPlan.holds`.
+        is_deferred: True if it has failed to join within an epoch, and must join at the start of one.
+        holding: The place at which it waits because of `ReplicaPlan.hold`.
         skipped_setup: True if its script has skipped set-up code that only the main worker runs.
         restart_obstacle: Why it does not obey `ReplicaPlan.restarting`.
     """
@@ -400,7 +400,7 @@ class ReplicaProgress(NamedTuple):
     published_at: Place = "step"
     longest_in_script: Duration = 0.0
     confirmed: bool = False
-    failed_at: Place | None = None
+    is_deferred: bool = False
     holding: Place | None = None
     skipped_setup: bool = False
     restart_obstacle: str | None = None
@@ -434,6 +434,8 @@ class PlanState:
         error: Why the run has failed.
         steps: The steps that the scheduler has counted.
         place: If this worker is a newcomer, the place at which its state was saved.
+        safe_step: The step of the last checkpoint, unless a failed admission suggests that the script
+            would not resume from there exactly.
     """
 
     plan: ReplicaPlan | None = None
@@ -444,6 +446,7 @@ class PlanState:
     error: str | None = None
     steps: int = 0
     place: Place | None = None
+    safe_step: int | None = None
 
     @property
     def key(self) -> list[int]:

@@ -15,7 +15,14 @@ from paramserver.errors import RunEnded
 from paramserver.scheduler.messages import SetWorkerEnabled
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate, simulate_scenario
-from tests.harness.simulation.scripts import ScriptRun, ScriptScenario, State, script_spec
+from tests.harness.simulation.scripts import (
+    ALWAYS,
+    MID_EPOCH,
+    ScriptRun,
+    ScriptScenario,
+    State,
+    script_spec,
+)
 
 SHARD, WORKER = (True, False), (False, True)
 Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
@@ -50,6 +57,10 @@ def train(disturb: Disturbance, workers: int = 2, steps: int = 4, **changes: Any
     with mock.patch.object(ScriptRun, "before_collective", before_collective):
         assert simulate_scenario(replace(scenario, **changes), 0).failure is None
     return runs[0]
+
+
+async def undisturbed(*_: object) -> None:
+    pass
 
 
 def messages(run: ScriptRun) -> str:
@@ -148,9 +159,6 @@ def test_run_ends_although_its_scheduler_is_lost_as_the_workers_exit(status: str
                 run.crash("peer-0")
             raise
 
-    async def undisturbed(*_: object) -> None:
-        pass
-
     with mock.patch.object(ScriptRun, "_script", kill_shard_on_exit):
         run = train(undisturbed, work=0.3, stops_after=1 if status == "stopped" else None)
     assert attempts == ["running"]  # the driver had not heard of the end
@@ -176,3 +184,97 @@ def test_new_scheduler_finds_a_worker_that_died_before_it_connected(
     run = train(kill, steps=8, work=0.1, spec=spec, members=(SHARD, SHARD, WORKER, WORKER))
     assert "was evicted: connection closed" in messages(run)
     assert max(later - earlier for earlier, later in pairwise(times)) < limit
+
+
+def kinds(run: ScriptRun, *wanted: str) -> list[str]:
+    assert run.state is not None
+    return [event["kind"] for event in run.state["events"] if event["kind"] in wanted]
+
+
+def attempts_of(run: ScriptRun) -> int:
+    assert run.state is not None
+    return run.state["attempt"]
+
+
+def lose_main(disturb: Disturbance = undisturbed, workers: int = 2, **changes: Any) -> ScriptRun:
+    """Kill the main worker in the first of three epochs of a script that has a main set-up."""
+    settings = {"work": 0.4, "main_setup": True, "kills_main_in": 1, "replaced_after": 0.1}
+    return train(disturb, workers, 12, **settings | changes)
+
+
+def test_long_validation_in_main_is_reported_but_not_cut_short() -> None:
+    async def validate(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        if step == 2 and replica.is_main and not run.events["validations"]:
+            run.events["validations"] += 1
+            await asyncio.sleep(35)
+
+    assert kinds(train(validate), "straggling", "evicted") == ["straggling"]
+
+
+def test_code_that_was_slow_in_one_worker_may_be_as_slow_in_another() -> None:
+    slept = set()
+
+    async def sleep(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        if step == (1 if replica.is_main else 2) and step not in slept:
+            slept.add(step)
+            await asyncio.sleep(15 if replica.is_main else 35)
+
+    assert not kinds(train(sleep), "evicted")
+
+
+@pytest.mark.parametrize(("spoiled", "workers"), [(MID_EPOCH, 2), (ALWAYS, 1)])
+def test_newcomer_that_fails_gets_one_more_try_at_an_epochs_start(
+    spoiled: tuple[str, ...], workers: int
+) -> None:
+    run = lose_main(main_setup=False, spoiled=spoiled)
+    assert run.state is not None
+    assert (attempts_of(run), len(run.state["workers"])) == (1, workers)
+    assert kinds(run, "rejected", "deferred") == ["rejected", "deferred", "rejected"][: 4 - workers]
+
+
+@pytest.mark.parametrize(
+    ("workers", "replaced_after", "attempts"),
+    [(2, 2.5, 1), (3, 100.0, 1), (2, 100.0, 2)],
+    ids=["the replacement", "a survivor", "the sole survivor"],
+)
+def test_successor_has_the_set_up_and_closes_the_epoch(
+    workers: int, replaced_after: float, attempts: int
+) -> None:
+    steps = []
+
+    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        steps.append(step)
+
+    run = lose_main(watch, workers, work=0.05, replaced_after=replaced_after)
+    assert (run.closed, run.ends, attempts_of(run)) == ({4, 8, 12}, 1, attempts)
+    assert steps == sorted(steps)  # none was repeated
+
+
+@pytest.mark.parametrize("obstacle", [None, "train.py has changed"])
+def test_survivor_trains_on_if_no_successor_can_be_admitted(obstacle: str | None) -> None:
+    seen = []
+
+    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        replica._session.standing.find_restart_obstacle = lambda: obstacle
+        if step == 11 and run.state is not None:
+            seen.append((attempts_of(run), run.state["waits_for"], messages(run)))
+
+    lose_main(watch, spoiled=ALWAYS, replaced_after=100.0 if obstacle else 0.1)
+    attempt, waits_for, text = seen[-1]
+    assert (attempt, waits_for) == (1, "a main worker")
+    assert text.count("goes on without a main worker") == 1
+
+
+def test_last_epoch_is_closed_again_if_the_main_worker_is_lost_after_its_checkpoint() -> None:
+    async def die(run: ScriptRun, replica: ScriptReplica) -> None:
+        if replica.is_main and not run.faults:
+            await replica.finish_upload()
+            run.crash(run.loop.running().name)
+            await asyncio.sleep(1.0)
+
+    with mock.patch.object(ScriptRun, "before_closing", die):
+        assert train(undisturbed).closed == {4}
+
+
+def test_rollback_starts_another_attempt() -> None:
+    assert attempts_of(train(undisturbed, rolls_back_in=2)) == 2

@@ -81,7 +81,7 @@ class WorkerPeer:
         self._thread = threading.Thread(target=self._main, name="paramserver", daemon=True)
         self._role = ScriptRole(membership.run or "")
         self.standing = self._role.standing
-        self.standing.failed_at = restarter.failed_at
+        self.standing.is_deferred = restarter.is_deferred
         self.has_claim: bool | None = None
         self._differs = False
         self._sending = asyncio.Lock()  # the driver drops lines that arrive out of order
@@ -228,7 +228,7 @@ class WorkerPeer:
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         if self._restart_with is not None:
-            self._restarter.failed_at = self.standing.failed_at
+            self._restarter.is_deferred = self.standing.is_deferred
             self._restarter.restart(self._restart_with)
 
     async def _connect(self, peer: Peer, run: str | None) -> None:

@@ -17,7 +17,6 @@ from typing import NoReturn
 
 from paramserver.base import pipe_with
 from paramserver.peer import BootstrapInfo
-from paramserver.scheduler.messages import Place
 from paramserver_kernels.operating_system import child_processes
 
 VARIABLE = "_PARAMSERVER_RESTART"
@@ -30,19 +29,19 @@ class Restarter:
         name: The worker's name in the previous execution, if there was one.
         run: Its run.
         bootstrap: What its launcher had sent, if it has one.
-        failed_at: The place at which it had joined the run, if it was not admitted there.
+        is_deferred: True if it must join at the start of an epoch.
     """
 
     def __init__(self) -> None:
         self.name: str | None = None
         self.run: str | None = None
         self.bootstrap: BootstrapInfo | None = None
-        self.failed_at: Place | None = None
+        self.is_deferred = False
         if (descriptor := os.environ.pop(VARIABLE, None)) is not None:
             with open(int(descriptor), "rb") as file:
                 inherited = json.load(file)
             self.name, self.run = inherited["name"], inherited["run"]
-            self.failed_at = inherited["failed_at"]
+            self.is_deferred = inherited["is_deferred"]
             line = inherited["bootstrap"]
             self.bootstrap = BootstrapInfo.decode(line.encode(), f"in {VARIABLE}") if line else None
         self._environment, self._directory = dict(os.environ), os.getcwd()
@@ -54,7 +53,7 @@ class Restarter:
         inherited = {
             "name": self.name,
             "run": self.run,
-            "failed_at": self.failed_at,
+            "is_deferred": self.is_deferred,
             "bootstrap": line,
         }
         pipe = pipe_with(json.dumps(inherited).encode())

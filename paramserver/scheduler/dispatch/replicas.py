@@ -51,6 +51,7 @@ class Replicas:
         newcomers: The replicas that are not confirmed yet, each with the place at which it has joined.
         deferred: The workers that have failed to join within an epoch, and are not members yet.
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
+        checkpoint_step: The step of the last checkpoint that this attempt has committed.
         vacancy: The search for a main worker, if there is one.
         examples: The most examples that a step has had; 0 until the first step.
         disabled: The names of the workers that were disabled when the plan was made.
@@ -65,6 +66,7 @@ class Replicas:
     newcomers: dict[Peer, Place] = field(default_factory=dict)
     deferred: list[Peer] = field(default_factory=list)
     has_rejected: bool = False
+    checkpoint_step: int | None = None
     vacancy: Vacancy | None = None
     examples: int = 0
     disabled: list[str] = field(default_factory=list)
@@ -129,7 +131,7 @@ class Replicas:
         for peer in self.progress:
             if peer in known:
                 continue
-            if self._may_join(peer):
+            if not self.progress[peer].is_deferred or self.is_holding("epoch_start"):
                 members.append(peer)
                 continue
             deferred.append(peer)
@@ -138,27 +140,19 @@ class Replicas:
         self.deferred = deferred
         return members
 
-    def _may_join(self, peer: PeerId) -> bool:
-        failed_at = self.progress[peer].failed_at
-        if failed_at is None or self.is_holding("epoch_start"):
-            return True
-        # The replicas hold there only for a main worker, which must run the epoch's closing code.
-        return failed_at == "step" and self.is_holding("loop_end")
-
     def _assign_roles(self, members: list[PeerId], main: PeerId | None) -> ReplicaPlan:
         """Return the newest plan with these members and their roles, but with the old shares."""
         assert self.plan is not None
-        holds: list[Place] = ["epoch_start"] if self.deferred else []
+        hold: Place | None = None
         restarting = None
-        if main is None and self.vacancy is not None:
-            if any(self.progress[peer].failed_at == "step" for peer in self.deferred):
-                holds.append("loop_end")
-            elif not (self.deferred or self.vacancy.is_given_up):
-                holds.append("loop_end")
-                restarting = None if self.has_rejected else self.vacancy.survivor
+        if self.deferred:  # one of them also fills a vacancy
+            hold = "epoch_start"
+        elif main is None and self.vacancy is not None and not self.vacancy.is_given_up:
+            hold = "loop_end"
+            restarting = None if self.has_rejected else self.vacancy.survivor
         source = main if main in self.confirmed else members[0]
         return self.plan._replace(
-            members=members, main=main, source=source, holds=holds, restarting=restarting
+            members=members, main=main, source=source, hold=hold, restarting=restarting
         )
 
     def revise(

@@ -47,6 +47,7 @@ def plan_state(run: Run, peer: PeerId) -> PlanState:
         error=run.error,
         steps=run.statistics.steps,
         place=group.newcomers.get(peer),
+        safe_step=None if group.has_rejected else group.checkpoint_step,
     )
 
 
@@ -196,7 +197,7 @@ def _choose_founder(run: Run, arrived: list[Worker], now: float) -> Worker | Non
     progress, spec = run.replicas.progress, run.spec
     able = [worker for worker in arrived if not progress[worker.id].skipped_setup]
     # Nothing checks a founder, so a worker that has failed to be admitted is the last resort.
-    preferred = [worker for worker in able if progress[worker.id].failed_at is None]
+    preferred = [worker for worker in able if not progress[worker.id].is_deferred]
     if not preferred:
         since = arrived[0].joined_at
         may_come = now - max(since, run.workers.last_preparing) < spec.recovery_timeout

@@ -74,9 +74,10 @@ class ScriptReplica:
         session.source = plan.source
         self._declined = 0  # the generation of the last plan whose request to restart was declined
         session.observe()
-        self._was_main = session.is_main  # at the last boundary
+        self._was_main = session.is_main  # at the last boundary, or at the end of a later step
         session.changes.subscribe(self._follow)
         self._checkpoint_step: int | None = None  # of the last checkpoint, once it is published
+        self._closing_step: int | None = None  # of the last boundary, if it asked for a checkpoint
         self._is_stopping = False
         session.spawn(self._stop_between_boundaries())
 
@@ -167,6 +168,7 @@ class ScriptReplica:
                 await self._say_goodbye(outcome)
             return await self._ask_to_save(_Purpose(outcome=outcome))
         admitting = self._adopt()
+        self._closing_step = session.step if checkpoint else None
         is_busy = self._publishing is not None or session.clock() < self._retry_at
         is_due = session.state.checkpoint > self._checkpoint and not is_busy
         checkpoint = (checkpoint or is_due) and place != "epoch_start"
@@ -185,7 +187,7 @@ class ScriptReplica:
         has_flushed = False
         while (outcome := self._departure(place)) is None:
             plan = self._agreed_plan()
-            if place in plan.holds:
+            if place == plan.hold:
                 if (outcome := await self._hold(place)) is not None:
                     break
             elif plan.source not in (self._plan.source, plan.members[0]) and not has_flushed:
@@ -219,7 +221,7 @@ class ScriptReplica:
         session.holding = place
         session.set_activity("waiting")
         session.report_soon()
-        await session.until(lambda: place not in session.latest.holds or self._departure(place))
+        await session.until(lambda: place != session.latest.hold or self._departure(place))
         session.holding = None
         session.set_activity("script")
         session.report_soon()
@@ -268,16 +270,18 @@ class ScriptReplica:
         return True
 
     async def _stop_between_boundaries(self) -> None:
-        """Obey a stop without waiting for a boundary, if the last checkpoint has all steps.
+        """Obey a stop without waiting for a boundary, if the last checkpoint is recent enough.
 
-        The code after the last loop may take hours, as may a validation, and has no boundary.
+        The code after the last loop may take hours, as may a validation, and has no boundary. The
+        checkpoint must have all steps, or be the one with which that loop closes, before its last step.
         """
         session = self._session
         await session.until(
             lambda: (
                 session.state.stop
                 and session.is_source
-                and self._checkpoint_step == session.step
+                and self._checkpoint_step is not None
+                and self._checkpoint_step in (session.step, self._closing_step)
                 and self._publishing is None
                 and session.seconds_in_script > STOP_PATIENCE
             )
@@ -303,6 +307,12 @@ class ScriptReplica:
             await self._say_goodbye("left")
         # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
         is_complete = any(result.workers.values())
+        # From the checkpoint of the last loop, that attempt also runs the last epoch's closing code.
+        can_return = (
+            self._closing_step is not None and self._closing_step == session.state.safe_step
+        )
+        if not is_complete and can_return and self._plan.main is not None:
+            await self._say_goodbye("lost")
         await self._ask_to_save(_Purpose(outcome="done" if is_complete else "lost"))
 
     async def roll_back(self, reason: str) -> None:
@@ -416,6 +426,7 @@ class ScriptReplica:
         rate = float(rate) if rate is not None and 0 <= rate <= MAX_RATE else None
         metrics = reportable(summary.metrics)
         session.add_record(ScriptRecord("step", summary.step, 0, summary.examples, metrics, rate))
+        self._was_main = self.is_main
         session.end_step(summary.step, *summary.local)
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:

@@ -358,7 +358,7 @@ class Session:
             records=[self.records.popleft() for _ in range(count)],
             longest_in_script=self._longest_in_script,
             confirmed=self.standing.is_confirmed,
-            failed_at=self.standing.failed_at,
+            is_deferred=self.standing.is_deferred,
             holding=self.holding,
             skipped_setup=self.standing.skipped_setup,
             **news,

@@ -13,8 +13,8 @@ class Standing:
     """The standing of one process among the workers of a script.
 
     Attributes:
-        failed_at: The place at which this worker last joined without being admitted, or None if it has
-            been confirmed since. The worker's next process must inherit it.
+        is_deferred: True from a failure to join within an epoch until the worker is confirmed. The
+            worker's next process must inherit it.
         find_restart_obstacle: Returns why a new process of this worker would be refused, or None.
         joined_at: The place at which the process has joined, or None if it has skipped nothing that the
             attempt's first worker has run.
@@ -23,7 +23,7 @@ class Standing:
         rejection: What becomes of the worker, if it was not admitted.
     """
 
-    failed_at: Place | None = None
+    is_deferred: bool = False
     find_restart_obstacle: Callable[[], str | None] = lambda: None
     joined_at: Place | None = None
     is_confirmed: bool = False
@@ -33,7 +33,7 @@ class Standing:
     def confirm(self) -> None:
         """Record that the process agrees with the older workers."""
         self.is_confirmed = True
-        self.failed_at = None
+        self.is_deferred = False
 
     def record_failure(self, *, differs: bool) -> None:
         """Set ``rejection`` if a failure, while an older worker lives, may be due to joining.
@@ -46,6 +46,6 @@ class Standing:
                 self.rejection = "turned_away"
         elif self.joined_at in ("step", "loop_end"):
             self.rejection = "deferred"
-            self.failed_at = self.joined_at
+            self.is_deferred = True
         else:
             self.rejection = "turned_away"

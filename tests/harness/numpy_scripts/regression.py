@@ -38,7 +38,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Fits a line.")
     parser.add_argument("--width", type=int, default=3)
     parser.add_argument("--epochs", type=int, default=EPOCHS)
-    parser.add_argument("--mistake", choices=["alone", "log", "after", "width", "data"])
+    parser.add_argument("--mistake", choices=["alone", "log", "after", "width"])
     parser.add_argument("--children", action="store_true", help="like a data loader's workers")
     parser.add_argument("--spawn", action="store_true")
     options = parser.parse_args()
@@ -62,7 +62,7 @@ def main() -> None:
     run = NumpyRun(model, microbatches=3)
     run.state.velocity = np.zeros(options.width, np.float32)
     batches = list(np.arange(EXAMPLES).reshape(-1, BATCH_SIZE))
-    if options.mistake == "data":
+    if "OTHER_DATA" in os.environ:
         batches = [rows[::-1] for rows in batches]
     for epoch in run.epochs(options.epochs):
         if run.is_main:

@@ -84,6 +84,7 @@ class ScriptScenario:
         main_setup: True if the script asks in its set-up whether it is the main worker.
         kills_main_in: The step in which the main worker dies.
         replaced_after: The seconds after which that worker is replaced.
+        orphans_newcomer: True if all other workers die as the first spoiled worker joins.
         rolls_back_in: The step in which the workers return to the last checkpoint, once.
     """
 
@@ -106,6 +107,7 @@ class ScriptScenario:
     main_setup: bool = False
     kills_main_in: int | None = None
     replaced_after: float = 0.5
+    orphans_newcomer: bool = False
     rolls_back_in: int | None = None
 
     @classmethod
@@ -168,11 +170,12 @@ class ScriptScenario:
             self,
             steps=steps,
             work=max(self.work, rng.choice((0.05, 0.2))),
-            spoiled=rng.choice(((), ("step",), MID_EPOCH, ALWAYS)),
+            spoiled=rng.choice(((), MID_EPOCH, ALWAYS)),
             main_setup=rng.random() < 0.6,
             kills_main_in=rng.choice((None, 1, 2, rng.randrange(steps))),
             replaced_after=rng.choice((0.1, 0.1, 0.5, 8.0)),
             rolls_back_in=rng.randrange(steps) if rng.random() < 0.2 else None,
+            orphans_newcomer=rng.random() < 0.2,
         )
 
     def __str__(self) -> str:
@@ -311,7 +314,7 @@ class ScriptRun:
         self.errors: dict[str, str] = {}
         self.expelled: set[str] = set()
         self.closed: set[int] = set()
-        self._failed_at: dict[Process, Place | None] = {}  # what a restarted script inherits
+        self._is_deferred: dict[Process, bool] = {}  # what a restarted script inherits
         self._kills_main_in, self._rolls_back_in = scenario.kills_main_in, scenario.rolls_back_in
         self._rolled_back: int | None = None  # the attempt
         self.ends = self._files = 0
@@ -364,14 +367,14 @@ class ScriptRun:
     async def work(self, role: ScriptRole) -> None:
         """Execute the script in a worker. Its process restarts after an error."""
         process, standing = self.loop.running(), role.standing
-        standing.failed_at = self._failed_at.get(process)
+        standing.is_deferred = self._is_deferred.get(process, False)
         try:
             replica = await role.join(partial(Store, self))
             if standing.joined_at in self.scenario.spoiled:
                 await self._fail_admission(replica)
-                self.events[f"newcomers {standing.rejection}"] += 1
+                self.events[f"newcomers {standing.rejection}".replace("_", " ")] += 1
                 if standing.rejection == "turned_away":  # much later, the user starts another
-                    standing.failed_at = None
+                    standing.is_deferred = False
                     await asyncio.sleep(10.0)
                 raise TryAgain("not admitted")
             await self._script(replica)
@@ -383,10 +386,15 @@ class ScriptRun:
                 self.loop.violations.append(f"a script has failed: {error}")
             self.errors[self.loop.running().name] = str(error)
         finally:
-            self._failed_at[process] = standing.failed_at
+            self._is_deferred[process] = standing.is_deferred
 
     async def _fail_admission(self, replica: ScriptReplica) -> None:
         """Start with wrong weights. Only a comparison with an older worker can reveal that."""
+        if self.scenario.orphans_newcomer and not self.events["orphans"]:
+            self.events["orphans"] += 1
+            for peer in replica.members:
+                if peer != replica.me:
+                    self.crash(peer.name)
         try:
             await self._script(replica, is_spoiled=True)
         except UserError as error:
@@ -445,6 +453,7 @@ class ScriptRun:
             if replica.is_main and not has_setup:
                 self.loop.violations.append(f"the main worker {replica.me} has skipped its set-up")
             if state.place == "loop_end":
+                await self.before_closing(replica)
                 replica.report_metrics({"val f1": 0.5})
                 replica.report_epoch(state.step // STEPS_PER_EPOCH, {"loss": 1.0})
                 if replica.is_main:
@@ -461,11 +470,15 @@ class ScriptRun:
                 self.crash(self.loop.running().name)
             await self._compute()
             self.ends += 1
+        state.place = "step"  # whoever starts from this state skips the closing code
         await replica.end()
         await replica.saved(save())
 
     async def _compute(self, parts: float = 1) -> None:
         await asyncio.sleep(self.loop.running().work * parts * self.loop.random.uniform(0.4, 0.5))
+
+    async def before_closing(self, replica: ScriptReplica) -> None:
+        """Do nothing. Tests replace this method to disturb the code that closes an epoch."""
 
     async def before_collective(self, replica: ScriptReplica, state: State) -> str:
         """Return the label of a step's collectives. Tests replace this method to disturb a script."""

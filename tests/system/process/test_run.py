@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.numpy_scripts import regression
+from tests.harness.numpy_scripts import regression, saving
 from tests.harness.numpy_scripts.runs import (
     ENV,
     STEPS_PER_EPOCH,
@@ -82,6 +82,43 @@ def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> Non
     assert events(home, "epoch")[-1]["epoch"] == regression.EPOCHS
     assert events(home, "validation")[-1]["metrics"].keys() == {"val_norm"}
     assert (home / "weights.npy").read_bytes() == alone(home)
+
+
+def test_saver_only_in_the_first_main_and_tracker_started_in_main(home: Path) -> None:
+    done = complete(home, "--workers=2", "--output=out", saving.__file__)
+    assert done.returncode == 0, done.stderr
+    closed = [str((epoch + 1) * saving.STEPS_PER_EPOCH) for epoch in range(saving.EPOCHS)]
+    assert (home / "log").read_text().splitlines() == [*closed, f"end {closed[-1]}"]
+    assert done.stdout.count("finished epoch") == saving.EPOCHS
+    assert "the run has no main worker" in done.stderr
+
+
+def test_the_run_goes_on_although_the_main_workers_successor_is_turned_away(home: Path) -> None:
+    (home / "slow").touch()
+    with start(home, "--workers=2", "--output=out", saving.__file__, "unregistered") as running:
+        running.wait_until(lambda: "was turned away" in running.stderr)
+        (home / "slow").unlink()
+        code, result = running.finish()
+    assert (code, result["replaced_peers"]) == (0, 1), running.stderr
+    assert (len(events(home, "deferred")), len(events(home, "rejected"))) == (1, 2)
+    assert running.stderr.count("goes on without a main worker") == 1
+    assert running.stderr.count("finished epoch 20") == 1
+    assert (home / "log").read_text().endswith(f"end {saving.EPOCHS * saving.STEPS_PER_EPOCH}\n")
+
+
+@pytest.mark.long  # tests/unit/nodes/frameworks/test_identity.py compares the code
+def test_a_replacement_is_turned_away_after_the_script_was_edited(home: Path) -> None:
+    (home / "slow").touch()
+    with start(home, "--workers=2", "--output=out", "code/fit.py") as running:
+        advance(running, home, 2)
+        with (home / "code/fit.py").open("a") as file:
+            file.write("RATE = 1\n")
+        workers = {running.children()[name] for name in ("worker-0", "worker-1")}
+        os.kill((workers - {main_worker(home)}).pop(), signal.SIGKILL)
+        running.wait_until(lambda: "another version of fit.py" in running.stderr)
+        (home / "slow").unlink()
+        assert running.finish()[0] == 0, running.stderr
+    assert_trained(home)
 
 
 @pytest.mark.long
@@ -158,6 +195,7 @@ def test_a_mistake_gets_one_line_and_no_retry(
         done.stderr
     )
     assert "Traceback" not in done.stderr
+    assert "turned away" not in done.stderr
     assert not shown or done.stderr.count(shown) == 1
     assert json.loads(done.stdout)["replaced_peers"] == 0
     assert not shown or not (home / "runs").exists()
@@ -211,11 +249,13 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
         assert refused.returncode == 2
         assert "parameters = 7" in refused.stderr
         running.wait_until(lambda: "parameters = 7" in running.stderr)
-        refused = run(*shlex.split(command), "--mistake", "data", cwd=home)
+        assert "argument 1 (--width)" in refused.stderr
+        refused = run(*shlex.split(command), cwd=home, OTHER_DATA="1")
         assert refused.returncode == 2, refused.stderr
-        running.wait_until(lambda: running.stderr.count("has left the run: ") == 2)
+        running.wait_until(lambda: running.stderr.count("was turned away") == 2)
+        joins = len(events(home, "joined") + events(home, "recovered"))
         with Running(*shlex.split(command), cwd=home) as joiner:
-            advance(running, home, 3)
+            advance(running, home, joins + 1)
             os.kill(running.children()["worker-0"], signal.SIGTERM)
             running.wait_until(lambda: "worker-0" not in running.children())
             epochs = len(events(home, "epoch"))
@@ -225,7 +265,7 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
             assert joiner.process.wait(60) == 75
     assert (code, result["status"]) == (-signal.SIGINT, "stopped")
     assert [event["worker"] for event in events(home, "left")] == ["worker-0"]
-    assert len(events(home, "evicted")) == 1  # the worker with other data
+    assert len({event["worker"] for event in events(home, "rejected")}) == 1  # with other data
     assert not passed(home)
 
     (home / "slow").unlink()

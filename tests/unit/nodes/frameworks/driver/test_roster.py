@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from nodes.frameworks.description import Description
+from nodes.frameworks.description import Description, Digest, Identity
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
 from nodes.frameworks.settings import load_script_config
@@ -19,6 +19,7 @@ from paramserver.scheduler.run_document import RunDocument
 
 SCRIPT = Description(framework="numpy", parameters=3)
 OTHER = SCRIPT.model_copy(update={"parameters": 2})
+MISTAKE = ScriptEnd(2, "its data differs")
 CRASH = ScriptEnd(1, "ValueError", 'Traceback:\n  File "a.py", line 3\nValueError\n')
 
 
@@ -161,3 +162,58 @@ def test_workers_share_the_visible_gpus_and_options_precede_the_script(
             tmp_path,
             script=script,
         )
+
+
+def said(roster: Roster) -> str:
+    return "\n".join(line.text for line in roster.messages)
+
+
+def test_a_replacement_with_other_code_is_turned_away_and_another_version_is_a_warning() -> None:
+    def script(content: str, version: str) -> Description:
+        modules = {"net": Digest(label="net.py", hash=content)}
+        identity = Identity(modules=modules, versions={"torch": version})
+        return SCRIPT.model_copy(update={"identity": identity})
+
+    roster = Roster("r", ["a", "b"])
+    roster.record(report("a"), script("old", "2.8"), 0)
+    assert roster.record(report("b"), script("old", "2.9"), 0).accepted
+    assert "b has torch 2.9" in said(roster)
+    roster.observe(progress(5))
+    assert not roster.record(report("b", 2), script("new", "2.8"), 0).accepted
+    assert (roster.error, roster.review("b")) == (None, "final")
+    assert said(roster).count("net.py") == 1
+
+
+@pytest.mark.parametrize("end", [CRASH, MISTAKE])
+def test_a_newcomers_failure_is_shown_once_and_never_fails_the_run(end: ScriptEnd) -> None:
+    roster = training("a", "b")
+    first = report("b", main=True, end=end, last=True, rejection="deferred")
+    assert roster.record(first, None, 0).end is None
+    roster.record(report("b", 2, main=True, end=end, rejection="turned_away"), SCRIPT, 0)
+    roster.observe(progress(2))
+    assert (roster.error, roster.review("b")) == (None, "final")
+    assert said(roster).count(f": {end.error}") == said(roster).count("b was turned away") == 1
+
+
+@pytest.mark.parametrize("end", [CRASH, MISTAKE])
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_a_failure_of_all_workers_turns_nobody_away(end: ScriptEnd, order: str) -> None:
+    roster = training("a", "b")
+    for name in order:
+        rejection = "turned_away" if name == "b" else None
+        roster.record(report(name, step=0, end=end, rejection=rejection), None, 0)
+        roster.observe(progress(1))
+    roster.dismiss(ScriptEnd(75))
+    assert roster.error is not None
+    assert (roster.error.exit_code, "turned away" in said(roster)) == (end.exit_code, False)
+
+
+def test_one_live_worker_runs_the_set_up_before_joining_and_the_others_wait_for_it() -> None:
+    roster = Roster("r", ["a", "b"])
+
+    def claim(name: str, incarnation: int = 1) -> bool | None:
+        return roster.record(report(name, incarnation, claims_main=True), None, 0).grants_main
+
+    assert [claim("guest"), claim("a"), claim("b")] == [None, True, None]
+    roster.record(report("a"), SCRIPT, 0)
+    assert [claim("b"), claim("a", 2)] == [False, True]

@@ -1,6 +1,8 @@
 """A run that loses slices restarts automatically, up to its restart limit."""
 
+import contextlib
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -77,3 +79,20 @@ async def test_stop_during_checkpoint_read_prevents_restart(
     with pytest.raises(SlicesLost, match="start it again"):
         await drive(driver, result, lambda _: None, restarts=3)
     assert result.restarts == 0
+
+
+@pytest.mark.parametrize(("saves_every", "survives"), [(3, True), (4, False)])
+async def test_script_counts_only_the_attempts_since_its_last_progress(
+    tmp_path: Path, saves_every: int, survives: bool
+) -> None:
+    plan, result = mock.Mock(script=("train.py",)), Result("r", "iris")
+    plan.latest_resume.return_value = None
+    fail = FailingDriver.run
+
+    async def save_and_fail(driver: FailingDriver, result: Result) -> Result:
+        plan.log.newest = result.restarts // saves_every
+        return await fail(driver, result)
+
+    with mock.patch.object(FailingDriver, "run", save_and_fail), contextlib.suppress(SlicesLost):
+        await drive(FailingDriver(plan, tmp_path, 20), result, lambda _: None, restarts=2)
+    assert (result.restarts == 20) == survives
