@@ -234,7 +234,7 @@ def test_newcomer_that_fails_gets_one_more_try_at_an_epochs_start(
 
 @pytest.mark.parametrize(
     ("workers", "replaced_after", "attempts"),
-    [(2, 2.5, 1), (3, 100.0, 1), (2, 100.0, 2)],
+    [(2, 1.5, 1), (3, 100.0, 1), (2, 100.0, 2)],
     ids=["the replacement", "a survivor", "the sole survivor"],
 )
 def test_successor_has_the_set_up_and_closes_the_epoch(

@@ -68,13 +68,10 @@ def review_vacancy(run: Run, now: float) -> None:
         return
     if group.deferred or vacancy.survivor in group.starts:
         return
-    # A survivor gives up a healthy state, so it restarts only if it is likely to be admitted again.
-    may_restart = vacancy.survivor is None and not (vacancy.lost_successors or group.has_rejected)
-    is_urgent = may_restart and group.is_holding("loop_end")
-    patience = spec.timeout if is_urgent else spec.recovery_timeout
-    if now - max(vacancy.since, run.workers.last_preparing) <= patience:
+    if now - max(vacancy.since, run.workers.last_preparing) <= spec.recovery_timeout:
         return
-    if not may_restart:
+    # A survivor gives up a healthy state, so it restarts only if it is likely to be admitted again.
+    if vacancy.survivor is not None or vacancy.lost_successors or group.has_rejected:
         give_up(run, "no successor was admitted", now)
     elif group.starts:
         vacancy.survivor = list(group.starts)[-1]

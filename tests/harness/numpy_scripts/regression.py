@@ -65,9 +65,6 @@ def main() -> None:
     if "OTHER_DATA" in os.environ:
         batches = [rows[::-1] for rows in batches]
     for epoch in run.epochs(options.epochs):
-        if run.is_main:
-            with Path("main").open("a") as file:
-                print(os.getpid(), file=file)
         for batch in run.steps(batches):
             for rows in batch:
                 errors = x[rows] @ model.weights - y[rows]
@@ -82,6 +79,9 @@ def main() -> None:
             run.state.velocity = MOMENTUM * run.state.velocity + model.gradient
             model.weights -= RATE * run.state.velocity
         run.log(val_norm=float(np.linalg.norm(model.weights)))
+        if run.is_main:
+            with Path("main").open("a") as file:
+                print(os.getpid(), file=file)
         print("finished epoch", epoch)
     if run.is_main:
         with Path("passed").open("a") as file:

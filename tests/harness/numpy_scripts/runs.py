@@ -52,5 +52,5 @@ def assert_trained(home: Path, epochs: int = regression.EPOCHS) -> None:
 
 
 def main_worker(home: Path) -> int:
-    """Return the process that has most recently been the main worker at the start of an epoch."""
+    """Return the process that has most recently been the main worker at the end of an epoch."""
     return int((home / "main").read_text().split()[-1])

@@ -58,6 +58,8 @@ from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
 
 EXAMPLES, STEPS_PER_EPOCH = 12, 4
 RUN_TIMEOUT = 200.0
+MUCH_LATER = 1.2 * RECOVERY_TIMEOUT
+"""The seconds after which a replacement comes too late to be the successor of the main worker."""
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
 CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
@@ -166,6 +168,7 @@ class ScriptScenario:
     def _with_newcomers(self, rng: Random) -> ScriptScenario:
         """Add failed admissions, successors and rollbacks, in a run that lasts long enough for them."""
         steps = 3 * STEPS_PER_EPOCH
+        has_survivor = (True, True) not in self.members and self.members.count((False, True)) > 1
         return replace(
             self,
             steps=steps,
@@ -173,7 +176,7 @@ class ScriptScenario:
             spoiled=rng.choice(((), MID_EPOCH, ALWAYS)),
             main_setup=rng.random() < 0.6,
             kills_main_in=rng.choice((None, 1, 2, rng.randrange(steps))),
-            replaced_after=rng.choice((0.1, 0.1, 0.5, 8.0)),
+            replaced_after=MUCH_LATER if has_survivor and rng.random() < 0.3 else 0.1,
             rolls_back_in=rng.randrange(steps) if rng.random() < 0.2 else None,
             orphans_newcomer=rng.random() < 0.2,
         )
@@ -334,6 +337,13 @@ class ScriptRun:
             self._stops_after = None
             self.driver.stop("simulation")
 
+    def _begin_attempt(self, driver: Driver) -> None:
+        scenario = self.scenario
+        # Like a launcher, do not wait for a worker that is not being replaced.
+        if self.driver is not None and scenario.replaced_after > scenario.spec.recovery_timeout:
+            driver.require_peers(workers=1, shards=scenario.spec.min_shards)
+        self.driver = driver
+
     async def drive(self, peer: Peer) -> State:
         """Drive the run to its end, and resume it whenever it is stopped; return the final state."""
         given, output = self.scenario.spec, self._directory
@@ -353,7 +363,7 @@ class ScriptRun:
             result = Result(spec.name, "simulation")
             driver = Driver(plan, spec, peer, output, self._receive)
             try:
-                await drive(driver, result, partial(setattr, self, "driver"), restarts=MAX_RESTARTS)
+                await drive(driver, result, self._begin_attempt, restarts=MAX_RESTARTS)
             except TryAgain:
                 if self.driver is None or not self.driver.stopping:
                     raise

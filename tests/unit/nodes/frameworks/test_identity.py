@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -26,10 +25,9 @@ def start(machine: Path, files: dict[str, str], *words: str) -> tuple[UserCode, 
         module = ModuleType(".".join(Path(name).with_suffix("").parts[1:]))
         module.__file__ = str(file)
         modules[module.__name__] = module
+    interpreter = mock.Mock(path=[str(machine / "code")], modules=modules)
     with (
-        mock.patch.object(sys, "path", [str(machine / "code")]),
-        mock.patch.object(sys, "modules", modules),
-        mock.patch("sysconfig.get_path", return_value="/python"),
+        mock.patch("nodes.frameworks.worker.identity.sys", interpreter),
         mock.patch("tempfile.gettempdir", return_value=str(machine / "tmp")),
     ):
         code = UserCode(ScriptCommand.parse(words or ["train.py"]), machine / "code/train.py")
