@@ -299,7 +299,8 @@ def test_ctrl_c_ends_the_code_after_the_loop(home: Path) -> None:
         running.wait_until(lambda: bool(passed(home)) and len(events(home, "epoch")) == 2)
         running.signal(signal.SIGINT)
         code, result = running.finish()
-    assert (code, result["status"], result["steps"]) == (-signal.SIGINT, "stopped", 10)
+    # The checkpoint with which a loop closes lies before its last step.
+    assert (code, result["status"], result["steps"]) == (-signal.SIGINT, "stopped", 9)
     assert result["resume"] is not None
     assert not (home / "weights.npy").exists()
 
