@@ -47,7 +47,7 @@ def prepare(
 
     Args:
         *objects: What training changes in place: the modules, optimizers, metrics and ``Rngs`` of Flax
-            NNX, NumPy's generators, and anything with a ``state_dict``.
+            NNX, NumPy's generators, anything with a ``state_dict``, and plain objects.
         microbatches: The number of parts in which a step is computed; by default the run chooses it. A
             fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time. Workers may pass

@@ -277,6 +277,10 @@ class RunBase(ABC):
         """Yield the name and value of each tensor that an optimizer may keep for one of `_tensors`."""
         return ()
 
+    def _keeping_modes(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context after which the models are in the mode, such as training, that they had."""
+        return contextlib.nullcontext()
+
     def _evaluating(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()
 

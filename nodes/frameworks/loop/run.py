@@ -305,6 +305,7 @@ class Run(RunBase):
             source = self._resume_source(loop, data, accumulate, start)
             with contextlib.closing(source) as loop.source:
                 loop.length = source.length and min(source.length, loop.stop)
+                script.warn_of_lost_variables()
                 while loop.index < start and source.next() is not None:
                     loop.index += 1
                 try:
@@ -331,7 +332,7 @@ class Run(RunBase):
         them. The code after the loop has often left them in evaluation mode.
         """
         script = self._script
-        with contextlib.nullcontext() if script.was_saved_in_loop else self._evaluating():
+        with contextlib.nullcontext() if script.was_saved_in_loop else self._keeping_modes():
             is_final = place == "loop_end" and self._epochs_left == 1 and len(loop.position) > 1
             script.boundary((*loop.position, loop.index), place, checkpoint=is_final)
 
@@ -362,7 +363,7 @@ class Run(RunBase):
             script.advance(loop)
             self._check_after_step()
             if self._rounds:
-                if not (self._rounds.is_due or loop.index == source.length):
+                if not (self._rounds.is_due or loop.index == loop.length):
                     continue
                 self._end_round()
                 script.share_state()

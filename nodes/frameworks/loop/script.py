@@ -55,7 +55,7 @@ Position = tuple[int, ...]
 END = 1 << 62
 """The iteration in the position that follows a loop."""
 MAX_ENDED_LOOPS = 16
-"""The number of ended loops whose marks are kept."""
+"""The number of ended loops whose marks are kept, beside the first, which has set the variables."""
 EPOCH_MARK_BYTES = 32 << 20
 """The most bytes of objects and variables in the mark at the start of an epoch."""
 MARK_BYTES = 1 << 20
@@ -117,7 +117,7 @@ class Counters:
     epochs: int = 0
     epoch_sums: dict[str, tuple[float, float]] = field(default_factory=dict)
     phases: dict[Position, dict[str, Any]] = field(default_factory=dict)
-    marks: dict[Position, bytes] = field(default_factory=dict)
+    marks: dict[Position, Any] = field(default_factory=dict)
     admitted: list[str] = field(default_factory=list)
 
 
@@ -151,6 +151,7 @@ class Script:
         self.settings = self._group.settings
         self.loops = [Loop(())]
         self.skipped_steps = 0
+        self._saved_suspects: dict[str, int] = {}
         self.admission_seconds = 0.0
         self._phase_position: Position = ()
         self._position: Position | None = None
@@ -270,7 +271,7 @@ class Script:
             if end == self._target:  # the run is resumed although its script had ended
                 self.boundary(end)
             elif len(end) == 2:
-                # The code that follows may need the variables that the loop has set.
+                # The code that follows may use the model that the loop has trained.
                 self.state.load(self._snapshot, final=False)
             self.mark(end)
             self.seed(end)
@@ -278,7 +279,7 @@ class Script:
         self._forget(loop.position)
         self.mark(end)
         self.seed(end)
-        for position in [one for one in marks if one[-1] == END][:-MAX_ENDED_LOOPS]:
+        for position in [one for one in marks if one[-1] == END][1:-MAX_ENDED_LOOPS]:
             del marks[position]
         self._position = (*loop.position, loop.index) if loop.can_grow else end
 
@@ -309,11 +310,16 @@ class Script:
         self.generators.seed(seeds.derive(position[0] - self._phase_position[0], *position[1:]))
 
     def mark(self, position: Position, *, opens_epoch: bool = False) -> None:
-        """Remember the small parts of the state at a position, or restore them to catch up."""
+        """Remember the small parts of the state at a position, or restore them to catch up.
+
+        A variable that was too large gets its value in the saved state instead, as the objects have.
+        """
         marks = self.progress.marks
-        if self.is_catching_up:
+        if self._snapshot is not None:
             if position in marks:
-                self.state.load_values(marks[position], strict=False)
+                packed, large = marks[position]
+                self.state.load_variables(self._snapshot, large)
+                self.state.load_values(packed, strict=False)
         elif self._is_saved:
             limit = EPOCH_MARK_BYTES if opens_epoch else MARK_BYTES
             marks[position] = self.state.pack_small(limit, with_objects=opens_epoch)
@@ -417,10 +423,17 @@ class Script:
         if not self.workers.is_alone:
             self.workers.joined_at = NEWCOMER
             return
-        # A resumed run has no member with which this worker could be compared.
         self.admit()
-        advice = suspects.advice(saved["suspects"], suspects.fingerprints(self.state))
-        if advice and self.skipped_steps:
+        self._saved_suspects = saved["suspects"] if self.skipped_steps else {}
+
+    def warn_of_lost_variables(self) -> None:
+        """Compare the unregistered variables with the checkpoint's, if the run has just been resumed.
+
+        There is no member with which this worker could be compared. Call this method once the data
+        is in position, which restores a loader's generator.
+        """
+        saved, self._saved_suspects = self._saved_suspects, {}
+        if saved and (advice := suspects.advice(saved, suspects.fingerprints(self.state))):
             log.warning(f"the script may not continue as it would have without the resume{advice}")
 
     def _save(self, path: Path) -> None:

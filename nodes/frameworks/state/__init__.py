@@ -17,7 +17,6 @@ from nodes.frameworks.state.framework import (
     Seeds,
     is_generator,
 )
-from nodes.frameworks.state.interpreter import advance_counters, index_of, isolate_branch
 from nodes.frameworks.state.script import ScriptState, Snapshot, export_model
 from nodes.frameworks.state.trees import decode, encode
 from nodes.frameworks.state.variables import Attributes, Variables
@@ -32,11 +31,8 @@ __all__ = [
     "Seeds",
     "Snapshot",
     "Variables",
-    "advance_counters",
     "decode",
     "encode",
     "export_model",
-    "index_of",
     "is_generator",
-    "isolate_branch",
 ]

@@ -210,25 +210,14 @@ class ScriptState:
         Args:
             snapshot: The state of another worker, or of a checkpoint.
             final: True at the boundary where the snapshot was saved. Before that, this method loads
-                the objects that exist and fit, and provides the variables that have no value. It
-                changes no other variable, since one may control the way to the boundary.
+                only the objects that exist and fit. A variable may control the way to the boundary.
 
         Raises:
             UserError: At the boundary, this worker's objects do not match the snapshot's.
         """
 
-        def fetch(stored: str | int, into: Any, name: str) -> Bytes | None:
-            if isinstance(stored, str):
-                return snapshot.file.read_bytes(stored)
-            if into is None or self._checksum(into) != stored:
-                raise UserError(
-                    f"the frozen parameter {name} differs from the run's: every worker must load or "
-                    "create the same values"
-                )
-            return None
-
         tree, living = snapshot.tree, self._living()
-        unpacker = Unpacker(self.framework, fetch, self.registered())
+        unpacker = self._unpacker(snapshot)
         unpacker.is_final = final
         saved = {key: label for key, label, latest, _ in tree["objects"] if latest}
         own = {key: living[key][0] for key in self._latest}
@@ -242,14 +231,34 @@ class ScriptState:
             if key in living:
                 with tolerate:
                     unpacker.unpack(node, living[key][1], label)
-        for name, node, in_place in tree["variables"]:
-            with tolerate:
-                self._load_variable(unpacker, name, node, in_place=in_place, replace=final)
         if final:
+            for name, node, in_place in tree["variables"]:
+                self._load_variable(unpacker, name, node, in_place=in_place)
             names = [_split_name(name) for name, _, _ in tree["variables"]]
             for label, attributes in self._plain.items():
                 attributes.reset_scalars(keep=[key for owner, key in names if owner == label])
             Generators(self.framework).set(decode(tree["generators"], self.framework))
+
+    def load_variables(self, snapshot: Snapshot, names: Collection[str]) -> None:
+        """Load those of the named variables that fit, on the way to a snapshot's boundary."""
+        unpacker = self._unpacker(snapshot, self.tensor_addresses())
+        for name, node, in_place in snapshot.tree["variables"]:
+            if name in names:
+                with contextlib.suppress(UserError):
+                    self._load_variable(unpacker, name, node, in_place=in_place)
+
+    def _unpacker(self, snapshot: Snapshot, protected: Collection[Hashable] = ()) -> Unpacker:
+        def fetch(stored: str | int, into: Any, name: str) -> Bytes | None:
+            if isinstance(stored, str):
+                return snapshot.file.read_bytes(stored)
+            if into is None or self._checksum(into) != stored:
+                raise UserError(
+                    f"the frozen parameter {name} differs from the run's: every worker must load or "
+                    "create the same values"
+                )
+            return None
+
+        return Unpacker(self.framework, fetch, self.registered(), protected)
 
     def _pack(self, packer: Packer, values: Mapping[str, Any]) -> list[Any]:
         """Return the name and node of each value, and False if the script has rebound the name."""
@@ -258,16 +267,13 @@ class ScriptState:
             for name, value in values.items()
         ]
 
-    def _load_variable(
-        self, unpacker: Unpacker, name: str, node: Any, *, in_place: bool, replace: bool = True
-    ) -> None:
+    def _load_variable(self, unpacker: Unpacker, name: str, node: Any, *, in_place: bool) -> None:
         label, key = _split_name(name)
         if (namespace := self._namespaces().get(label)) is None:
             raise UserError(f"the run's saved state has {name}, but prepare() got no {label} here")
-        if replace or namespace.get(key) is None:
-            namespace[key] = unpacker.unpack(node, namespace.get(key), name, overwrite=in_place)
-            if label in self._plain:
-                self._plain[label].include(key)
+        namespace[key] = unpacker.unpack(node, namespace.get(key), name, overwrite=in_place)
+        if label in self._plain:
+            self._plain[label].include(key)
 
     # Parts of the state, which workers compare and pass on
 
@@ -320,8 +326,12 @@ class ScriptState:
         entries = self._pack(Packer(framework, store, identities=True), values)
         return bytes(msgpack.packb([entries, tensors]))
 
-    def pack_small(self, max_bytes: int, *, with_objects: bool) -> bytes:
-        """Return `pack_values` for as many variables, and objects other than optimizers, as fit."""
+    def pack_small(self, max_bytes: int, *, with_objects: bool) -> tuple[bytes, list[str]]:
+        """Pack as many variables, and objects other than optimizers, as fit in ``max_bytes``.
+
+        Returns:
+            The result of `pack_values`, and the names that were left out.
+        """
         values = (self.named_objects() if with_objects else {}) | self.named_variables()
         sizes = {}
         for name, value in values.items():
@@ -332,7 +342,8 @@ class ScriptState:
         for name in sorted(sizes, key=sizes.__getitem__):
             if (max_bytes := max_bytes - sizes[name]) >= 0:
                 chosen.add(name)
-        return self.pack_values({name: value for name, value in values.items() if name in chosen})
+        packed = self.pack_values({name: value for name, value in values.items() if name in chosen})
+        return packed, [name for name in values if name not in chosen]
 
     def load_values(self, packed: bytes, *, strict: bool = True) -> None:
         """Adopt the result of `pack_values`.

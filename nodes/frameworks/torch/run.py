@@ -45,8 +45,9 @@ def prepare(
 
     Args:
         *objects: The models and optimizers, and everything else with a ``state_dict`` that changes in
-            training, such as schedulers, a GradScaler and moving averages. Single tensors and random
-            generators work too. The gradients of all their parameters are summed over the workers.
+            training, such as schedulers, a GradScaler and moving averages. The gradients of all their
+            parameters are summed over the workers. Single tensors, lists, dicts and random generators
+            work too, and so do plain objects, of which the attributes that change are saved.
         microbatches: The number of parts in which a step is computed; by default the run chooses it. A
             fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time. Workers may pass
@@ -310,17 +311,21 @@ class TorchRun(Run):
         return open_source(data, TORCH, self._script.generators, predict)
 
     @contextlib.contextmanager
-    def _evaluating(self) -> Iterator[None]:
+    def _keeping_modes(self) -> Iterator[None]:
         modes = {module: module.training for module in self._modules.values()}
         try:
-            for one in self._objects:
-                if isinstance(one, torch.nn.Module):
-                    one.eval()
-            with torch.no_grad():
-                yield
+            yield
         finally:
             for module, training in modes.items():
                 module.training = training
+
+    @contextlib.contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        with self._keeping_modes(), torch.no_grad():
+            for one in self._objects:
+                if isinstance(one, torch.nn.Module):
+                    one.eval()
+            yield
 
     def _scalar(self, value: float) -> torch.Tensor:
         return torch.tensor(value, dtype=torch.float64)

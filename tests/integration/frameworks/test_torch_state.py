@@ -7,7 +7,6 @@ import copy
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -47,10 +46,8 @@ def registered(*objects: object) -> ScriptState:
 
 
 def transfer(donor: ScriptState, joiner: ScriptState, path: Path) -> None:
-    """Copy the state without the test's variables, among which are both workers' objects."""
-    with mock.patch("nodes.frameworks.state.frames._scopes", dict):
-        donor.save(path / "state", None)
-        joiner.load(Snapshot(path / "state", TORCH), final=True)
+    donor.save(path / "state", None)
+    joiner.load(Snapshot(path / "state", TORCH), final=True)
 
 
 def assert_continues(build: Callable[[], list[Any]], path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +23,8 @@ def stream(*, shuffle: bool) -> Any:
 
 
 def script(shuffle: bool) -> list[Any]:
-    rows, seen = stream(shuffle=shuffle), []
-    run = paramserver.torch.prepare(torch.nn.Linear(1, 1), microbatches=2)
+    rows, seen = stream(shuffle=shuffle), list[Any]()
+    run = paramserver.torch.prepare(torch.nn.Linear(1, 1), seen, microbatches=2)
     for epoch in run.epochs(EPOCHS):
         rows.set_epoch(epoch)
         for batch in run.steps(DataLoader(rows, 7)):
@@ -38,8 +37,8 @@ def script(shuffle: bool) -> list[Any]:
 @pytest.mark.parametrize("shuffle", [False, True], ids=["by its state", "with a shuffle buffer"])
 def test_a_stream_continues_where_it_was(shuffle: bool, tmp_path: Path) -> None:
     def execute(group: SavingGroup) -> list[Any]:
-        with new_script(group), ThreadPoolExecutor(1) as pool:
-            return pool.submit(script, shuffle).result()
+        with new_script(group):
+            return script(shuffle)
 
     rows, expected = stream(shuffle=shuffle), []
     for epoch in range(EPOCHS):
