@@ -7,6 +7,7 @@ If those differ, the workers take the main worker's values, so that a successor 
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Collection
 from typing import Any, NamedTuple
@@ -15,9 +16,37 @@ import xxhash
 
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.script import Script
+from nodes.frameworks.state import Attributes, Framework
+from nodes.frameworks.torch.state import TORCH
 
 NEGLIGIBLE_SECONDS = 0.005
 """Attributes that take less CPU time are compared at every decision, and others within a `Budget`."""
+
+
+class HookAttributes(Attributes):
+    """The attributes of a trainer, module or callback, whose set-up ends before its first hook.
+
+    What the hooks before the loop change is state, because a joining worker runs them with a ``model``
+    that is already trained. Only their flags are set-up, as in ``self.writes = is_global_zero``. An
+    attribute may have any size, since it may be an average of the weights.
+    """
+
+    def __init__(self, owner: object, model: object, ignored: Collection[str] = ()) -> None:
+        super().__init__(owner, ignored, max_bytes=sys.maxsize)
+        self._has_loop_begun = False
+        super().end_setup(TORCH, registered=[id(model)])
+
+    def end_setup(self, framework: Framework, registered: Collection[int]) -> None:
+        """Remember the flags, unless an earlier loop has done so."""
+        if not self._has_loop_begun:
+            self._has_loop_begun = True
+            for name, value in self._candidates(registered):
+                if isinstance(value, bool):
+                    self._remember(name, value, framework)
+
+    def changed(self, framework: Framework, registered: Collection[int]) -> list[str]:
+        """Return the names of the attributes that are state. There are none before the loop."""
+        return super().changed(framework, registered) if self._has_loop_begun else []
 
 
 class _Note(NamedTuple):

@@ -11,7 +11,7 @@ import msgpack
 import xxhash
 
 from nodes.frameworks.state.framework import Framework
-from nodes.frameworks.state.trees import Packer
+from nodes.frameworks.state.trees import CODE, Packer, is_user_defined
 
 MAX_ELEMENTS = 200_000
 """The most elements in the containers of a small value. Reading that many takes about 0.1 s."""
@@ -82,10 +82,16 @@ class Attributes:
             return
         self._initial = {}
         for name, value in self._candidates(registered):
-            content = fingerprint(value, framework, MAX_ELEMENTS, self._max_bytes)
-            self._initial[name] = id(value), content
-            if isinstance(value, int | float | str):
-                self._initial_scalars[name] = value
+            self._remember(name, value, framework)
+
+    def _remember(self, name: str, value: Any, framework: Framework) -> None:
+        assert self._initial is not None
+        self._initial[name] = (
+            id(value),
+            fingerprint(value, framework, MAX_ELEMENTS, self._max_bytes),
+        )
+        if isinstance(value, int | float | str):
+            self._initial_scalars[name] = value
 
     def changed(self, framework: Framework, registered: Collection[int]) -> list[str]:
         """Return the names of the attributes that are state.
@@ -125,8 +131,16 @@ class Attributes:
         return [
             (name, value)
             for name, value in vars(self.owner).items()
-            if name not in self._ignored and id(value) not in registered and not _is_loader(value)
+            if name not in self._ignored
+            and id(value) not in registered
+            and not _is_loader(value)
+            and not _is_library_code(value)
         ]
+
+
+def _is_library_code(value: Any) -> bool:
+    """Return True for a function or class that no other worker would load by its name."""
+    return isinstance(value, CODE) and not is_user_defined(value)
 
 
 def _is_loader(value: Any) -> bool:

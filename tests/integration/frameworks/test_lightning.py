@@ -218,6 +218,7 @@ def average(strategy: Any, worker: str = "") -> Any:
     return weights, callback.mean, callback.steps
 
 
+@pytest.mark.usefixtures("several_runs")
 def test_lightning_rank_zero_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decisions, "NEGLIGIBLE_SECONDS", math.inf)
     expected = average("auto")
@@ -227,6 +228,7 @@ def test_lightning_rank_zero_average(tmp_path: Path, monkeypatch: pytest.MonkeyP
     torch.testing.assert_close([workers["b"].result(), workers["c"].result()], [expected] * 2)
 
 
+@pytest.mark.usefixtures("several_runs")
 def test_the_run_rolls_back_if_a_large_state_of_rank_zero_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +262,7 @@ def test_only_the_scripts_reads_of_the_rank_are_set_up(hook: Any, is_setup: bool
     assert required.called == is_setup
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the parser, about LightningCLI
 def test_lightning_cli_strategy_flag(monkeypatch: pytest.MonkeyPatch) -> None:
     class Model(Classifier):
         def train_dataloader(self) -> Any:

@@ -96,7 +96,7 @@ def test_a_worker_that_starts_at_a_boundary_ends_with_the_same_bits(
     group = SavingGroup(tmp_path)
     expected = alone(create, group)
     # These are the top, the middle and end of an epoch, the start of the next one, and the last two.
-    for start in dict.fromkeys(group.saved[index] for index in (0, 4, 7, 8, -2, -1)):
+    for start in dict.fromkeys([*group.saved[0:5:4], *group.saved[7:9], *group.saved[-2:]]):
         assert_identical(alone(create, SavingGroup(start=start)), expected)
 
 
@@ -210,9 +210,16 @@ def test_a_checkpoint_is_written_while_there_is_no_main_worker(tmp_path: Path) -
     assert {"model.safetensors", "optimizer.pt"} < {*files(tmp_path / "checkpoint-1")}
 
 
+@pytest.mark.usefixtures("several_runs")
 def test_trainer_saves_by_the_clock(tmp_path: Path) -> None:
     class Timed(TrainerCallback):
         """Sets flags at other steps in the main worker than in the others."""
+
+        def on_train_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            self.is_main = state.is_world_process_zero
+
+        def on_train_end(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            assert self.is_main == state.is_world_process_zero
 
         def on_step_begin(self, _: Any, state: Any, control: Any, **__: Any) -> None:
             control.should_training_stop = state.global_step == 1 + 3 * state.is_world_process_zero
@@ -236,6 +243,7 @@ def test_trainer_saves_by_the_clock(tmp_path: Path) -> None:
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"checkpoint-2", "checkpoint-3"}
 
 
+@pytest.mark.usefixtures("several_runs")
 def test_trainer_sampler_longer_than_its_length(tmp_path: Path) -> None:
     def work(_: str) -> Any:
         trainer = prepare(cases.sampler_longer_than_its_length(tmp_path / "out"))

@@ -9,13 +9,12 @@ except ``training_step``, which runs once for each of a worker's microbatches.
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
-from nodes.frameworks.adapters.decisions import Decisions
+from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
 from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.step import Steps
 from nodes.frameworks.loop.script import script_of
@@ -94,13 +93,13 @@ class Fit:
         internals.set_directories(trainer, *self._script.from_main("the logs' place", directories))
 
     def _attributes(self) -> Iterator[Attributes]:
-        """Yield the attributes of all that has hooks. A large one may be an average of the weights."""
+        """Yield the attributes of all that has hooks."""
         trainer = self._trainer
         ignored = {*internals.NOT_STATE, *vars(torch.nn.Module())}
-        yield Attributes(self._module, ignored, max_bytes=sys.maxsize)
+        yield HookAttributes(self._module, self._module, ignored)
         for callback in trainer.callbacks:
             if callback is not trainer.progress_bar_callback:
-                yield Attributes(callback, internals.NOT_STATE, max_bytes=sys.maxsize)
+                yield HookAttributes(callback, self._module, internals.NOT_STATE)
         if trainer.datamodule is not None:
             yield Attributes(trainer.datamodule)
 

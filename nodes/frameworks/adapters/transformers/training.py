@@ -20,7 +20,7 @@ from tqdm import tqdm  # type: ignore[import-untyped]
 from transformers import ProgressCallback, Trainer, TrainerControl
 from transformers.trainer_utils import has_length
 
-from nodes.frameworks.adapters.decisions import Decisions
+from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
 from nodes.frameworks.adapters.transformers import internals
 from nodes.frameworks.adapters.transformers.step import Steps
 from nodes.frameworks.data import Uncollated
@@ -50,9 +50,9 @@ def is_reporter(callback: object) -> bool:
 
 
 def attributes_of_callbacks(trainer: Any) -> list[Attributes]:
-    """Return the state of the callbacks that run in all workers. One may keep a copy of the model."""
+    """Return the state of the callbacks that run in all workers."""
     callbacks = trainer.callback_handler.callbacks
-    return [Attributes(one, max_bytes=sys.maxsize) for one in callbacks if not is_reporter(one)]
+    return [HookAttributes(one, trainer.model) for one in callbacks if not is_reporter(one)]
 
 
 class Placeholder(dict[str, Any]):
@@ -89,6 +89,8 @@ class Training:
     ) -> None:
         self._trainer, self._script = trainer, script_of(TORCH)
         self._join, self._create_steps = join, create_steps
+        self._attributes = HookAttributes(trainer, trainer.model, _NOT_ATTRIBUTES)
+        self._watched = {id(one.owner): one for one in attributes_of_callbacks(trainer)}
         self.run: TorchRun
         self.steps: Steps | None = None
         self.best: dict[str, Any] | None = None
@@ -222,9 +224,14 @@ class Training:
         objects = [trainer.model, optimizer, trainer.lr_scheduler, self]
         if trainer.accelerator.scaler is not None:
             objects.append(trainer.accelerator.scaler)
-        own = Attributes(trainer, _NOT_ATTRIBUTES, max_bytes=sys.maxsize)
-        callbacks = attributes_of_callbacks(trainer)
-        self.run = self._join(*objects, own, *callbacks)
+        callbacks = [
+            self._watched.get(id(one.owner), one) for one in attributes_of_callbacks(trainer)
+        ]
+        for attributes in callbacks:
+            if id(attributes.owner) not in self._watched:  # resume_from_checkpoint has created it
+                for name in vars(attributes.owner):
+                    attributes.include(name)
+        self.run = self._join(*objects, self._attributes, *callbacks)
         self.run._saves_after_last_step = True
         self.steps = self._create_steps(self.run)
         self._decisions = Decisions(self._script, [one.owner for one in callbacks])
