@@ -49,7 +49,8 @@ class SplitCheck:
 
     def __init__(self, body: Body) -> None:
         self._body, self._run = body, body.run
-        self._parts = self._choose_parts()
+        self._trials = self._choose_trials()
+        self._parts = self._trials[0] if self._trials else []
         self.load_failure: Verdict | None = None
         self.rounding = 0.0
         try:
@@ -57,10 +58,11 @@ class SplitCheck:
         except UserError as error:
             self.load_failure = Verdict(FAILED, str(error))
 
-    def _choose_parts(self) -> list[Part]:
-        """Return some examples and their two halves, or nothing if a microbatch is too small for that.
+    def _choose_trials(self) -> list[list[Part]]:
+        """Return choices of some examples and their two halves; none if a microbatch is too small.
 
-        The halves meet where the batch is really cut, since sorted data differs most there.
+        The first halves meet where the batch is really cut, since sorted data differs most there. Two
+        halves may have the same weight by chance, so the other choices are tried in a first check.
         """
         run, count = self._run, self._body.sizes[0]
         pieces = [part for part in self._body.pieces() if part.stop <= count]
@@ -74,12 +76,14 @@ class SplitCheck:
             return []
         left = max(size // 4 * 2, 1)  # mixup, for one, needs an even number
         cut = pieces[len(pieces) // 2].start or count // 2
-        start = min(max(cut - left, 0), count - size)
+        middle = min(max(cut - left, 0), count - size)
+        cuts = [(start, start + left) for start in dict.fromkeys([middle, 0, count - size])]
+        if size == count and left >= 4:  # there are no other examples, but there is an uneven cut
+            cuts.append((0, left // 4 * 2))
         seed = run._seed("split", run.step, run._passes)
         return [
-            Part(start, start + size, seed),
-            Part(start, start + left, seed),
-            Part(start + left, start + size, seed),
+            [Part(start, start + size, seed), Part(start, at, seed), Part(at, start + size, seed)]
+            for start, at in cuts
         ]
 
     def measure(self, noise: float, *, is_first: bool) -> Generator[Any, None, Verdict]:
@@ -93,9 +97,19 @@ class SplitCheck:
             if is_first and self._body.pieces()[0].stop < self._body.sizes[0]:
                 return Verdict(INCONCLUSIVE, "a microbatch has too few examples to be halved")
             return Verdict()
+        verdict = yield from self._try(noise, must_be_finite=is_first)
+        for parts in self._trials[1:] if is_first else ():
+            if verdict.outcome == PASSED:
+                self._parts = parts
+                self._loaded = [self._body.load(part) for part in parts]
+                verdict = yield from self._try(noise, must_be_finite=False)
+        return verdict
+
+    def _try(self, noise: float, *, must_be_finite: bool) -> Generator[Any, None, Verdict]:
+        """Return the verdict on the examples that are loaded."""
         whole, *halves = yield from self._probe_all()
         if not whole.is_finite:
-            outcome = INCONCLUSIVE if is_first else PASSED
+            outcome = INCONCLUSIVE if must_be_finite else PASSED
             return Verdict(outcome, "the gradient of the examples that it has tried is not finite")
         self.rounding = tolerance(whole, *halves)
         allowed = tolerance(whole, *halves, noise=noise)

@@ -6,6 +6,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 import paramserver.torch
 from nodes.frameworks.group import LocalGroup
 from paramserver.errors import UserError
-from tests.harness.scripts import new_script
+from tests.harness.scripts import new_script, script_with
 from tests.integration.frameworks.torch_patterns import mlp
 
 pytestmark = pytest.mark.usefixtures("two_microbatches")
@@ -152,6 +153,18 @@ def test_all_targets_ignored(caplog: pytest.LogCaptureFixture) -> None:
         fit(model, classify, batches[-1:])
 
 
+@pytest.mark.parametrize("microbatches", [1, 2])
+def test_halves_of_equal_weight_do_not_hide_ignored_targets(microbatches: int) -> None:
+    x, y = next(iter(labeled()))
+    y[[0, 15]] = -100
+    with (
+        script_with(),
+        mock.patch.object(LocalGroup, "microbatches", microbatches),
+        pytest.raises(UserError, match="weight="),
+    ):
+        fit(mlp(), classify, [(x, y)])
+
+
 def test_a_loss_scale_that_overflows_hides_nothing() -> None:
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**30)
     half = torch.autocast("cpu", torch.float16)
@@ -236,6 +249,24 @@ def test_a_right_loss_passes(name: str, caplog: pytest.LogCaptureFixture) -> Non
 def test_random_and_padded_examples_do_not_hide_a_missing_weight() -> None:
     with pytest.raises(UserError, match="weight="):
         fit(mlp(), per_token, labeled(collate_fn=pad))
+
+
+def test_the_gradient_of_sparse_rows_is_checked_too() -> None:
+    def step(reduce: Any) -> None:
+        table = paramserver.torch.Embedding(4)
+        optimizer = torch.optim.SGD(table.parameters())
+        with script_with():
+            fit(
+                table,
+                lambda table, _, y: reduce((table(y) - 1).square()),
+                [batch],
+                objects=(optimizer,),
+            )
+
+    batch = next(iter(labeled()))
+    step(torch.mean)
+    with pytest.raises(UserError, match="seems to be a sum"):
+        step(torch.sum)
 
 
 def test_mixup_is_inconclusive(caplog: pytest.LogCaptureFixture) -> None:

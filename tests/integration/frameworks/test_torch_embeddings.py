@@ -451,7 +451,7 @@ def test_a_run_is_bit_identical_under_faults(
         *command, "--peers", "1", "--resume", "out", script, cwd=tmp_path, seconds=PATIENCE, **env
     )
     assert done.returncode == 0, done.stderr
-    assert "after 20 steps" in done.stderr
+    assert "after 19 steps" in done.stderr  # the last boundary lies before the last step
     done = run("paramserver", "runs", "export", "./out", cwd=tmp_path, seconds=PATIENCE)
     assert done.returncode == 0, done.stderr
 
