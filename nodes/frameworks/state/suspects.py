@@ -86,7 +86,8 @@ def advice(first: Mapping[str, int], second: Mapping[str, int]) -> str:
 
 def _script_frames() -> list[FrameType]:
     """Return the frames of the user's files, and those of the package that has called the run."""
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    # With this frame in it, the list would be a reference cycle that keeps a gradient alive.
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
     packages = [str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames]
     caller = next(
         (name for name in packages if name not in _OPAQUE and name not in _TRAINERS), None

@@ -47,7 +47,7 @@ def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
         yield
 
 
-class _ConstantNoise(TorchDispatchMode):  # type: ignore[misc]
+class _ConstantNoise(TorchDispatchMode):
     """Sees every operator. One that it does not know, such as a permutation, stays random."""
 
     supports_higher_order_operators = True

@@ -253,7 +253,9 @@ def test_random_and_padded_examples_do_not_hide_a_missing_weight() -> None:
 
 def test_the_gradient_of_sparse_rows_is_checked_too() -> None:
     def step(reduce: Any) -> None:
-        table = paramserver.torch.Embedding(4)
+        table = paramserver.torch.Embedding(
+            4, optimizer=paramserver.SparseOptimizer(learning_rate=0.1)
+        )
         optimizer = torch.optim.SGD(table.parameters())
         with script_with():
             fit(
