@@ -1,8 +1,8 @@
 """`Accelerator`, with which an accelerate script takes part in a run.
 
 The script has the two loops of `paramserver.torch`. `Accelerator.steps` yields the steps, and the loop
-over a step's microbatches takes the place of ``with accelerator.accumulate(model)``. All other code runs
-once per step in every worker, so ``sync_gradients`` is always true. accelerate itself sees one process.
+over a step's microbatches takes the place of ``with accelerator.accumulate(model)``. The other code
+runs once per step in every worker, so ``sync_gradients`` is always true. accelerate sees one process.
 """
 
 from __future__ import annotations
@@ -408,7 +408,7 @@ def _only_if(condition: IsMain, function: Callable[..., Any]) -> Callable[..., A
 
 @contextlib.contextmanager
 def _writing(directory: Path) -> Iterator[Path]:
-    """Yield a stand-in for a directory. A new one appears whole, and an old one keeps its other files."""
+    """Yield a stand-in for a directory. A new one appears whole; an old one keeps its other files."""
     if directory.exists():
         with files.staged(directory) as new:
             yield new
