@@ -27,7 +27,7 @@ from nodes.frameworks.state import (
     Framework,
     is_generator,
 )
-from paramserver.base import Span
+from paramserver.base import Span, to_scalar
 from paramserver.errors import ParamserverError, UserError
 
 TensorRole = Literal["trained", "averaged", "buffer"]
@@ -108,7 +108,7 @@ class RunBase(ABC):
             raise UserError(
                 "run.log() takes weight= only in the loop over a batch, and not as a metric"
             )
-        values = {name: float(value) for name, value in metrics.items()}
+        values = {name: float(to_scalar(value)) for name, value in metrics.items()}
         if self._summary is not None:
             self._summary = self._summary._replace(metrics={**self._summary.metrics, **values})
         else:

@@ -31,7 +31,7 @@ from nodes.frameworks.loop.sums import (
 )
 from nodes.frameworks.loop.workers import next_work
 from nodes.frameworks.state import decode, encode
-from paramserver.base import Span
+from paramserver.base import Span, to_scalar
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
@@ -310,7 +310,8 @@ class _OnDevice:
 
 def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
     metrics = {
-        name: (float(mean), checked_weight(terms)) for name, (mean, terms) in done.metrics.items()
+        name: (float(to_scalar(mean)), checked_weight(terms))
+        for name, (mean, terms) in done.metrics.items()
     }
     weight = done.weight if done.weight is not None else done.examples
     # If this worker has taken over from one that died, that one may have sent an array too early.

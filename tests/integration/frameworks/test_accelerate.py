@@ -184,7 +184,8 @@ def test_the_step_has_the_loss_and_the_metrics_of_all_its_batches() -> None:
     assert len(accelerator.steps(data)) == 1
     for step in accelerator.steps(data):
         for x, y in step:
-            accelerator.run.log(first=x[:, 0].mean())
+            # A metric may be a part of the graph, and PyTorch warns if float() gets such a tensor.
+            accelerator.run.log(first=x[:, 0].mean().requires_grad_())
             accelerator.backward(cross_entropy(model(x), y) * 0 + 3)
     assert (step.size, step.loss) == (41, pytest.approx(3))
     first = data.dataset.tensors[0][:, 0].mean().item()
