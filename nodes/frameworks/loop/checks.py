@@ -80,7 +80,8 @@ class LoopChecks:
         if visits.bit_count() > 1 or (visits and run._takes_local_steps):
             return
         is_cheap = run._description.parameters <= SMALL_MODEL and visits <= EARLY_VISITS
-        is_optional = visits > 0 and not is_cheap
+        # A rehearsal ignores what varies with the clock, as an accumulator that sees the probes would.
+        is_optional = visits > 0 and not is_cheap and script.rehearsal is None
         if is_optional:
             has_time = script.budget.allows("loops", run._check_seconds)
             if not all(script.exchange(self._label, has_time).values()):
