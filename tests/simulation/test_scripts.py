@@ -15,14 +15,8 @@ from paramserver.errors import RunEnded
 from paramserver.scheduler.messages import SetWorkerEnabled
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate, simulate_scenario
-from tests.harness.simulation.scripts import (
-    ALWAYS,
-    MID_EPOCH,
-    ScriptRun,
-    ScriptScenario,
-    State,
-    script_spec,
-)
+from tests.harness.simulation.script_scenario import ALWAYS, MID_EPOCH, ScriptScenario, script_spec
+from tests.harness.simulation.scripts import ScriptRun, State
 
 SHARD, WORKER = (True, False), (False, True)
 Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]

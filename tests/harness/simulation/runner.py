@@ -42,7 +42,8 @@ from tests.harness.simulation.replays import ReplayChecker
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
-from tests.harness.simulation.scripts import ScriptScenario, run_script_scenario
+from tests.harness.simulation.script_scenario import ScriptScenario
+from tests.harness.simulation.scripts import run_script_scenario
 from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
 from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers

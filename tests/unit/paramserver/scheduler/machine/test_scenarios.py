@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 26, "9654dea02396ee3e2dc99bd094f66c3146616e9120d10cc1f1ea4d5008169b09"
+STATES = 27, "62dc796aab514dc5f35d1ae46cee69a6b9e540cda048ce42d18cf9d29d5e8247"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
