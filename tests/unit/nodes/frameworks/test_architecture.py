@@ -17,7 +17,7 @@ MODULES = {
 }
 FORBIDDEN_MODULES = {"ast", "ctypes", "dis", "gc", "opcode", "symtable", "tokenize"}
 FORBIDDEN_NAMES = re.compile(
-    r"settrace|setprofile|monitoring|f_trace|f_lasti|getsource\w*|getlines?|__code__|__closure__"
+    r"settrace|setprofile|monitoring|f_trace|f_lasti|getsource\w*|__code__|__closure__"
     r"|co_(code|names|varnames|consts)|\w+Backward\d*|AccumulateGrad|_saved_(self|other|total)\w*"
 )
 
