@@ -85,6 +85,7 @@ def test_a_pattern_gives_the_result_of_plain_lightning_also_from_a_boundary(
     for index in sorted({count // 3, count // 2, count * 3 // 4, count - 1}):
         again = execute(PATTERNS[name], SavingGroup(start=group.saved[index]))
         assert_same(again, found, msg=f"boundary {index}: {{}}".format)
+    assert not (tmp_path / "logs/lightning_logs/version_1/checkpoints").exists()
 
 
 @pytest.mark.timeout(900)

@@ -14,6 +14,7 @@ from torchmetrics import Metric
 NOT_STATE = (
     *("_metric_attributes", "_current_fx_name", "_device", "_trainer"),
     *("_start_time", "_end_time", "_last_time_checked", "_offset"),
+    "dirpath",  # which `set_directories` sets, and which must not return to this worker's first value
 )
 """The attributes of modules and callbacks that describe this process, or read its clock."""
 OWN_BARRIERS = (
