@@ -293,7 +293,7 @@ class _Hooks:
                     internals.continue_csv(logger)
 
 
-class Strategy(_Hooks, pl.strategies.SingleDeviceStrategy):  # type: ignore[name-defined]
+class Strategy(_Hooks, pl.strategies.SingleDeviceStrategy):
     """Trains on the workers of a run. Start the script with ``paramserver run``, or with ``python``.
 
     It works with both ``lightning`` and ``pytorch_lightning``. A batch has the examples that it has in

@@ -151,7 +151,7 @@ class _ElasticTrainer(internals.PrivateOverrides):
             raise UserError("hyperparameter_search is not supported: start one run for each trial")
         if script_of(TORCH).is_catching_up:  # the run's state is newer, or the same
             resume_from_checkpoint = None
-            _keep_saved_models(type(self.model))
+            _keep_saved_models(self.model.__class__)
         create_steps = partial(Steps, self, super(), loss_weight=self._declared_weight)
         self._training = Training(self, self._join, create_steps)
         with contextlib.closing(self._training), ranks.read_by("library"):

@@ -209,7 +209,8 @@ class Training:
         self._register()
         if not self._script.is_catching_up:
             self.run._phase["step"] = state.global_step  # which seeds the microbatches
-        self._epochs = iter(self.run.epochs(min(state.num_train_epochs, state.max_steps)))
+        epochs = self.run.epochs(min(state.num_train_epochs, state.max_steps))
+        self._epochs = iter(epochs)  # type: ignore[assignment]
         if self._script.is_main and not self._script.is_local:
             size = args.train_batch_size
             tqdm.write(  # the trainer's bar is already on the current line
