@@ -275,7 +275,9 @@ def _distance(first: Observation, second: Observation) -> float:
 
     def flatten(run: Observation) -> Floats:
         samples = [run.weights[name].sample for name in sorted(run.weights)]
-        return np.nan_to_num(np.concatenate([np.zeros(1), *samples]), posinf=0.0, neginf=0.0)
+        values: Floats = np.concatenate([np.zeros(1), *samples])
+        values[~np.isfinite(values)] = 0.0
+        return values
 
     one, other = flatten(first), flatten(second)
     if one.shape != other.shape:

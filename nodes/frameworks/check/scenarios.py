@@ -62,7 +62,9 @@ def choose_fault_step(baseline: Observation) -> int | None:
     if not boundaries:
         return None
     boundaries = [one for one in boundaries if one.phase == boundaries[-1].phase]
-    boundaries = [one for one in boundaries if one.text == "step"] or boundaries
+    starts = {loop.step for loop in baseline.select("loop")}
+    within_loops = [one for one in boundaries if one.text == "step" and one.step not in starts]
+    boundaries = within_loops or boundaries
     epochs = sorted({one.epoch for one in boundaries})
     epoch = epochs[-2] if len(epochs) > 2 else epochs[-1]
     candidates = [one.step for one in boundaries if one.epoch == epoch]

@@ -165,3 +165,9 @@ def test_faults_strike_within_a_later_epoch_of_the_last_phase(
         place = "step" if step.step % steps else "loop_end"
         records += [step, replace(step, kind="boundary", text=place)]
     assert scenarios.choose_fault_step(Observation(records)) == expected
+
+
+def test_faults_do_not_strike_between_two_loops_of_an_epoch() -> None:
+    records = [Record("boundary", step=step, text="step") for step in range(1, 8)]
+    records += [Record("loop", step=4), Record("step", step=8)]
+    assert scenarios.choose_fault_step(Observation(records)) == 5
