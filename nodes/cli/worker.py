@@ -64,7 +64,6 @@ def worker(
         if script[0].isalpha():  # such as `node train`
             hint = "this command only starts a worker: see `paramserver --help` for the others"
         raise UserError(f"{script[0]}: no such script; {hint}")
-    start_logging(options.verbose, root=not script)
     if script:
         if "shard" in role_set or device is not None:
             raise UserError(
@@ -81,11 +80,13 @@ def worker(
         command = ScriptCommand.parse(script)
         if not launched:
             command.require_file()
+        start_logging(options.verbose, root=False)
         restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
         if directory is not None and os.path.isdir(directory) and command.find(directory):
             os.chdir(directory)  # the driver's, on a shared file system
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
         raise typer.Exit(run_script(membership, restarter, command, create_group))
+    start_logging(options.verbose)
     if run is not None:
         raise UserError("--run selects the run of a script: add the script and its arguments")
     secret = read_secret(config, join)
