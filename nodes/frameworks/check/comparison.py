@@ -114,18 +114,24 @@ class Comparison:
             others = [Finding("remark", finding.text) for finding in others]
         return [*self._weights(actual), *self._missing_files(actual), *others]
 
-    def suspects(self, actual: Observation, healthy: Observation | None) -> list[str]:
+    def suspects(
+        self, actual: Observation, healthy: Observation | None, *, at_end: bool = False
+    ) -> list[str]:
         """Return the unregistered variables that may explain a difference, the earliest first.
 
         Args:
             actual: The run that differs.
             healthy: A run on two workers without a fault, if ``actual`` had a fault. Its values are no
                 suspects, since each worker has its own microbatch, and only one is the main worker.
+            at_end: Return only the variables that still differ when they are last recorded.
         """
         found = actual.values("variables")
         harmless = (healthy or actual).values("variables")
         names = []
+        last_step = max((step for step, _ in found), default=0)
         for (step, name), expected in self._repeatable("variables").items():
+            if at_end and step != last_step:
+                continue
             values = found[step, name]
             is_lost = bool(values) and not values & expected
             if is_lost or values - expected - harmless[step, name]:

@@ -12,6 +12,16 @@ from paramserver.base import pluralize
 
 MAX_NOISE = 1e-3
 """If undisturbed runs differ by more than this share of their weights, noise would hide a defect."""
+MICROBATCH_REMARK = Finding(
+    "remark",
+    "a variable that the loop over a batch sets has only one worker's microbatches: after that loop, "
+    "read batch.loss, batch.metrics or batch.outputs instead",
+)
+SUSPECTS_REMARK = Finding(
+    "remark",
+    "some unregistered variables still differ at the end: register those that a longer run needs, "
+    "such as a counter that decides when to validate or to stop",
+)
 
 
 class Scenario(NamedTuple):
@@ -40,7 +50,7 @@ class ScenarioResult:
         status: A scenario is inconclusive if its fault did not happen, or if noise would hide a defect.
         summary: What has happened, in a few words.
         findings: The failures, and then the warnings and remarks.
-        suspects: The unregistered variables that differ, if there is a difference to explain.
+        suspects: The unregistered variables that may explain a difference, or that differ to the end.
     """
 
     name: str
@@ -110,12 +120,17 @@ def judge(
     differences = comparison.differences(run)
     findings = _incidents(run) + differences
     if not differences and not run.select("deferred", "turned_away", "failed"):
-        suspects = []
+        # The shortened loops may end before a lost variable has any effect.
+        suspects = comparison.suspects(run, healthy, at_end=True) if scenario.fault else []
+        if suspects:
+            findings.append(SUSPECTS_REMARK)
     if (omission := _omission(scenario, run)) is not None:
         return _conclude(scenario, omission, findings, suspects, is_conclusive=False)
     is_conclusive = comparison.noise <= MAX_NOISE
     if any(finding.severity == "failure" for finding in differences):
         summary = "the results differ"
+        if scenario.fault is None and not suspects:  # one worker does have the last microbatch
+            findings.append(MICROBATCH_REMARK)
     elif comparison.is_exact:
         summary = "the same weights, bit for bit"
     else:

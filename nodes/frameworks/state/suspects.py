@@ -80,7 +80,8 @@ def advice(first: Mapping[str, int], second: Mapping[str, int]) -> str:
         return ""
     return (
         f". These variables differ and are not registered: {listing(names)}. Keep those that training "
-        "depends on in run.state or pass them to prepare(), and count with run.step or batch.index"
+        "depends on in run.state or pass their objects to prepare(), and count with run.step or "
+        "batch.index"
     )
 
 
@@ -111,11 +112,18 @@ def _variables() -> list[tuple[str, Any]]:
                 local.clear()
         module = frame.f_globals.get("__name__")
         scopes.setdefault("" if module == "__main__" else f"{module}.", dict(frame.f_globals))
-    return [
+    variables = [
         (prefix + name, value)
         for prefix, scope in scopes.items()
         for name, value in scope.items()
         if name != "_" and not name.startswith("__")
+    ]
+    # "trainer.step" is clearer than "fit.self.step", and a message should not have both.
+    named = {id(value) for name, value in variables if not name.endswith(".self")}
+    return [
+        (name, value)
+        for name, value in variables
+        if not (name.endswith(".self") and id(value) in named)
     ]
 
 

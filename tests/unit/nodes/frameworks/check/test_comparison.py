@@ -142,6 +142,25 @@ def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> Non
     assert severities(baseline, run(), repeat) == ["failure"]
 
 
+def test_a_lost_counter_is_named_although_it_has_had_no_effect_yet() -> None:
+    def variables(step: int, count: int, total: int) -> Record:
+        return Record("variables", step=step, values={"count": count, "total": total})
+
+    baseline = run(variables(7, count=7, total=3), variables(11, count=11, total=3))
+    joined = run(*JOINED, variables(7, count=1, total=1), variables(11, count=5, total=3))
+    result = scenarios.judge(scenarios.JOIN, joined, Comparison(baseline, baseline), baseline)
+    assert (result.status, result.suspects) == ("passed", ["count"])
+    assert result.findings == [scenarios.SUSPECTS_REMARK]
+
+
+def test_a_microbatchs_loss_in_the_output_gets_a_remedy() -> None:
+    baseline = run(line("loss 4.16"))
+    actual = run(line("loss 4.17"), Record("step", pid=2, step=1))
+    result = scenarios.judge(scenarios.TWO_WORKERS, actual, Comparison(baseline, baseline), None)
+    assert result.status == "failed"
+    assert "batch.loss" in result.findings[-1].text
+
+
 def test_suspects_are_neither_noise_nor_a_workers_own_microbatch() -> None:
     def variables(x: int, count: int, noise: int) -> Record:
         return Record("variables", step=7, values={"x": x, "count": count, "noise": noise})

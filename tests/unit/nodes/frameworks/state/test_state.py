@@ -211,3 +211,16 @@ def test_the_variables_that_have_changed_and_are_not_registered_are_suspects() -
         "meter.total",
         "large",
     }
+
+
+def test_a_suspect_is_named_after_self_only_if_its_object_has_no_other_name() -> None:
+    class Loop:
+        def fit(self) -> list[str]:
+            self.iteration = 0
+            names = suspects.fingerprints(registered(Model()))
+            return [name.partition(".")[2] for name in names if name.endswith(".iteration")]
+
+    without_name = Loop().fit()
+    loop = Loop()
+    with_name = loop.fit()
+    assert (without_name, with_name) == (["self.iteration"], ["loop.iteration"])
