@@ -74,7 +74,8 @@ class ScriptTask:
             fixed = resumed.table.microbatches
         if script.microbatches not in (None, fixed):
             raise UserError(
-                f"the script asks for {script.microbatches} microbatches, but the run has {fixed}"
+                f"the script asks for {script.microbatches} microbatches, but the run has {fixed}: "
+                f"pass microbatches={fixed} in the script, or start a new run without --microbatches"
             )
         if script.rows and settings.mode == "diloco":
             raise UserError(f'the mode "diloco" cannot train the sparse table {min(script.rows)}')

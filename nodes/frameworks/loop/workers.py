@@ -27,9 +27,9 @@ def next_work(collective: Collective) -> Span | Total:
         return collective.next()
     except UserError as error:
         raise UserError(
-            f"{error}. All workers must load the same data and take the same branches: leave a loop "
-            "only on batch.loss, batch.metrics or the result of run.broadcast(), which is the way to "
-            "share a stop flag or the time"
+            f"{error}. Load the same data, and branch or leave a loop only on batch.loss, "
+            "batch.metrics, run.step or a registered counter, since any other starts anew in a worker "
+            "that joins. Share a stop flag or the time with run.broadcast()"
         ) from None
 
 

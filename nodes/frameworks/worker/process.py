@@ -59,7 +59,7 @@ def run_script(
     use_private_jitter()
     worker = WorkerPeer(membership, restarter)
     run = worker.start()
-    echo(f"{membership.me.name} has joined run {run}")
+    echo(f"{membership.me.name} is starting the script for run {run}")
     group = create_group(worker)
     process = _Process(worker, group, command.target)
     if (file := command.find()) is None:
