@@ -434,8 +434,7 @@ class PlanState:
         error: Why the run has failed.
         steps: The steps that the scheduler has counted.
         place: If this worker is a newcomer, the place at which its state was saved.
-        safe_step: The step of the last checkpoint, unless a failed admission suggests that the script
-            would not resume from there exactly.
+        can_resume: False if a failed admission suggests that the script would not resume exactly.
     """
 
     plan: ReplicaPlan | None = None
@@ -446,7 +445,7 @@ class PlanState:
     error: str | None = None
     steps: int = 0
     place: Place | None = None
-    safe_step: int | None = None
+    can_resume: bool = True
 
     @property
     def key(self) -> list[int]:

@@ -259,14 +259,24 @@ def test_survivor_trains_on_if_no_successor_can_be_admitted(obstacle: str | None
     assert text.count("goes on without a main worker") == 1
 
 
-def test_last_epoch_is_closed_again_if_the_main_worker_is_lost_after_its_checkpoint() -> None:
+@pytest.mark.parametrize("foresees_end", [True, False])
+def test_last_epoch_is_closed_again_if_the_main_worker_is_lost(foresees_end: bool) -> None:
+    original = ScriptReplica.boundary
+
+    async def boundary(replica: ScriptReplica, *, checkpoint: bool, place: Any) -> bool:
+        """A loop that ends with ``break``, or with its stream, asks for no checkpoint."""
+        return await original(replica, checkpoint=checkpoint and foresees_end, place=place)
+
     async def die(run: ScriptRun, replica: ScriptReplica) -> None:
         if replica.is_main and not run.faults:
             await replica.finish_upload()
             run.crash(run.loop.running().name)
             await asyncio.sleep(1.0)
 
-    with mock.patch.object(ScriptRun, "before_closing", die):
+    with (
+        mock.patch.object(ScriptRun, "before_closing", die),
+        mock.patch.object(ScriptReplica, "boundary", boundary),
+    ):
         assert train(undisturbed).closed == {4}
 
 

@@ -51,7 +51,6 @@ class Replicas:
         newcomers: The replicas that are not confirmed yet, each with the place at which it has joined.
         deferred: The workers that have failed to join within an epoch, and are not members yet.
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
-        checkpoint_step: The step of the last checkpoint that this attempt has committed.
         vacancy: The search for a main worker, if there is one.
         examples: The most examples that a step has had; 0 until the first step.
         disabled: The names of the workers that were disabled when the plan was made.
@@ -66,7 +65,6 @@ class Replicas:
     newcomers: dict[Peer, Place] = field(default_factory=dict)
     deferred: list[Peer] = field(default_factory=list)
     has_rejected: bool = False
-    checkpoint_step: int | None = None
     vacancy: Vacancy | None = None
     examples: int = 0
     disabled: list[str] = field(default_factory=list)

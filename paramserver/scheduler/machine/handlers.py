@@ -154,8 +154,6 @@ def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
             run.revision += 1
             run.checkpoints.record(event.number, event.directory, event.error)
             run.journal.record_checkpoint(event.directory, event.error, now)
-            if run.spec.runs_script and event.error is None and run.snapshot is not None:
-                run.replicas.checkpoint_step = run.snapshot["step"]
         case SetBatchSize():
             controls.set_batch_size(run, event.batch_size, now)
         case SetLearningRate():

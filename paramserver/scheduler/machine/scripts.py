@@ -47,7 +47,7 @@ def plan_state(run: Run, peer: PeerId) -> PlanState:
         error=run.error,
         steps=run.statistics.steps,
         place=group.newcomers.get(peer),
-        safe_step=None if group.has_rejected else group.checkpoint_step,
+        can_resume=not group.has_rejected,
     )
 
 

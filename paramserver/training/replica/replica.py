@@ -307,11 +307,9 @@ class ScriptReplica:
             await self._say_goodbye("left")
         # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
         is_complete = any(result.workers.values())
-        # From the checkpoint of the last loop, that attempt also runs the last epoch's closing code.
-        can_return = (
-            self._closing_step is not None and self._closing_step == session.state.safe_step
-        )
-        if not is_complete and can_return and self._plan.main is not None:
+        # Only from a checkpoint does that attempt run the last epoch's closing code too, and apply the
+        # code after the loop just once.
+        if not is_complete and session.state.can_resume:
             await self._say_goodbye("lost")
         await self._ask_to_save(_Purpose(outcome="done" if is_complete else "lost"))
 
