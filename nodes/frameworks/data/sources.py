@@ -52,11 +52,13 @@ class BatchSource:
 
     Attributes:
         length: The number of batches, if the data tells it.
+        is_exhausted: True once `next` has returned None.
     """
 
     def __init__(self, data: Any, framework: Framework, generators: Generators) -> None:
         self.data, self._framework, self._generators = data, framework, generators
         self.length = length_of(data)
+        self.is_exhausted = False
         self._iterator: Iterator[StepExamples] | None = None
         self._drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
@@ -76,6 +78,7 @@ class BatchSource:
             self._marks[1:] = [*self._marks[1:][-1:], self._mark()]
         if (examples := self._draw()) is not None:
             self._recent.append(self._identify(examples))
+        self.is_exhausted = examples is None
         return examples
 
     def state(self) -> Any:
@@ -221,9 +224,11 @@ def open_source(
         UserError: The data is wrapped in a progress bar, or split among processes by its sampler.
     """
     check_data(data)
-    for source in _iterators:
+    for source in list(_iterators):
         if source.data is data:
             return source
+        if source.is_exhausted:  # such as a validation's, which must not displace the training data
+            _iterators.remove(source)
     source = BatchSource(data, framework, generators)
     if isinstance(data, Iterator):
         _iterators.append(source)

@@ -84,7 +84,7 @@ class RunBase(ABC):
     @property
     def step(self) -> int:
         """The index of the current step, counted from 0 since ``prepare``."""
-        return int(self._phase["step"])
+        return int(self._phase.get("marked_step", self._phase["step"]))  # see `Script.mark`
 
     def log(self, *, weight: Any = None, **metrics: Any) -> None:
         """Report scalar metrics to the progress output, the status page and the trackers.

@@ -121,9 +121,7 @@ class Drift:
     def _resynchronize(self, label: str, names: Sequence[str]) -> None:
         """Give all workers the oldest one's values."""
         state = self._state
-        packed = self._workers.from_oldest(
-            label, lambda: state.pack_values(state.named_objects(), only=names)
-        )
+        packed = self._workers.from_oldest(label, lambda: state.pack_leaves(names))
         assert packed is not None
         state.load_values(packed)
         if not self._has_told:

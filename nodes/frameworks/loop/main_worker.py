@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from typing import Any
 
 from nodes.frameworks.group import Group
 from nodes.frameworks.loop.workers import Workers, oldest
-from nodes.frameworks.state import ScriptState
+from nodes.frameworks.state import ScriptState, decode, encode
 
 log = logging.getLogger(__name__)
 
@@ -79,6 +80,21 @@ class MainWorker:
                 f"the main worker was lost before {label}, and no other worker has run its code"
             )
         return data
+
+    def begin_phase(self, phase: dict[str, Any]) -> dict[str, Any]:
+        """At a further ``prepare``, adopt the main worker's objects, and return its ``phase``.
+
+        That worker alone may have loaded weights since the last loop, or drawn random numbers, as every
+        pass over a ``DataLoader`` does. A new model and the phase's seeds depend on those.
+        """
+        state, label = self._state, "a further prepare()"
+        own = {} if self._workers.is_alone else state.checksums()
+        decision = self.decide(label, lambda: encode((phase, own), state.framework))
+        phase, checksums = decode(decision, state.framework)
+        differing = [name for name in checksums if own.get(name) != checksums[name]]
+        if names := set().union(*self._workers.exchange(label, differing).values()):
+            state.load_values(self.decide(label, lambda: state.pack_leaves(names)))
+        return phase
 
     def share_state(self, owners: Collection[object] | None = None) -> None:
         """Give all workers the main worker's variables. Only those that differ are sent.

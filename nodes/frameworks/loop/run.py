@@ -177,6 +177,8 @@ class Run(RunBase):
     def broadcast(self, value: T) -> T:
         """Return a copy of the main worker's value in every worker. All of them must call this method.
 
+        Outside a step, this is also a `barrier`.
+
         A worker that catches up gets the result that the run has recorded. If the main worker is lost
         on its way here, while the others have skipped its code, the run returns to its last checkpoint.
 
@@ -277,7 +279,7 @@ class Run(RunBase):
                 script.main.warn_if_skipped(f"at the end of epoch {self.epoch}")
                 script.advance(loop)
             if script.is_catching_up and loop.index != END:  # a finished run is resumed
-                self._enter(loop)
+                script.boundary(script.iteration)
             loop.can_grow = True
 
     def _steps(

@@ -60,6 +60,11 @@ EPOCH_MARK_BYTES = 32 << 20
 """The most bytes of objects and variables in the mark at the start of an epoch."""
 MARK_BYTES = 1 << 20
 """The most bytes of variables in the mark at the end of a loop, or at a barrier."""
+_OTHER_LOOPS = (
+    "this worker did not come to the loop in which the run's state was saved. The script must begin "
+    "the same loops in the same order whenever it starts: iterate over run.epochs() instead of using "
+    "range() or `while`, so that finished epochs are skipped"
+)
 
 
 @runtime_checkable
@@ -87,6 +92,7 @@ class Loop:
         source: The data of a loop over steps.
         can_grow: True once a loop over a range has run to its end. If the run is resumed with a longer
             range, the loop goes on from there.
+        variable_ids: The `ScriptState.variable_ids` at the loop's start.
     """
 
     position: Position
@@ -97,6 +103,7 @@ class Loop:
     broadcasts: int = 0
     source: BatchSource | None = None
     can_grow: bool = False
+    variable_ids: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass
@@ -200,7 +207,7 @@ class Script:
     ) -> dict[str, Any]:
         """Register the objects of a call of ``prepare``, and return the state of its `Run`.
 
-        That state is ``phase``, unless the run has passed this call before.
+        That state is the main worker's ``phase``, unless the run has passed this call before.
         """
         self.state.register(objects)
         if self.rehearsal is not None:
@@ -215,13 +222,22 @@ class Script:
                 self.progress = Counters(**self._snapshot.loop["progress"])
         position = self._phase_position = self._next_position()
         phases = self.progress.phases
-        phase = phases.setdefault(position, phase | {"seeds": self.generators.new_seeds()})
+        if not self.is_catching_up:
+            phase = phase | {"seeds": self.generators.new_seeds()}
+            phases[position] = phase if is_first or self.is_local else self.main.begin_phase(phase)
+        elif position in phases:
+            phases[position]["marked_step"] = 0
+        else:
+            raise UserError(_OTHER_LOOPS)
         self._enter_setup(position)
-        if self._snapshot is not None and position != self._target:
-            self.state.load(self._snapshot, final=False)
         if is_first:
             self.boundary(position, "prepare")
-        return phase
+        return phases[position]
+
+    def preload(self) -> None:
+        """In a worker that catches up, load the objects ahead of the saved state's boundary."""
+        if self._snapshot is not None:
+            self.state.load(self._snapshot, final=False)
 
     @property
     def iteration(self) -> Position:
@@ -234,11 +250,7 @@ class Script:
         self.loops[-1].children += 1
         self.loops[-1].broadcasts = 0
         if self.is_catching_up and position > self._target:
-            raise UserError(
-                "this worker did not come to the loop in which the run's state was saved. The script "
-                "must begin the same loops in the same order whenever it starts: iterate over "
-                "run.epochs() instead of range(), so that finished epochs are skipped"
-            )
+            raise UserError(_OTHER_LOOPS)
         return position
 
     # Loops
@@ -252,7 +264,10 @@ class Script:
         loop = Loop(self._next_position(), first)
         if len(self.loops) == 1:
             self.share_state()
+            if self.was_saved_in_loop or self._target[:1] != loop.position:
+                self.preload()  # for the code that opens an epoch, or follows a skipped loop
             self.state.end_setup()
+        loop.variable_ids = self.state.variable_ids()
         if self.is_catching_up:
             depth = len(loop.position)
             loop.index = self._target[depth] if self._target[:depth] == loop.position else END
@@ -270,9 +285,6 @@ class Script:
         if self._snapshot is not None:
             if end == self._target:  # the run is resumed although its script had ended
                 self.boundary(end)
-            elif len(end) == 2:
-                # The code that follows may use the model that the loop has trained.
-                self.state.load(self._snapshot, final=False)
             self.mark(end)
             self.seed(end)
             return
@@ -281,6 +293,8 @@ class Script:
         self.seed(end)
         for position in [one for one in marks if one[-1] == END][1:-MAX_ENDED_LOOPS]:
             del marks[position]
+            for barrier in [one for one in marks if one[:-2] == position]:
+                del marks[barrier]
         self._position = (*loop.position, loop.index) if loop.can_grow else end
 
     def _forget(self, prefix: Position) -> None:
@@ -310,19 +324,20 @@ class Script:
         self.generators.seed(seeds.derive(position[0] - self._phase_position[0], *position[1:]))
 
     def mark(self, position: Position, *, opens_epoch: bool = False) -> None:
-        """Remember the small parts of the state at a position, or restore them to catch up.
+        """Remember ``run.step`` and the small parts of the state, or restore them to catch up.
 
         A variable that was too large gets its value in the saved state instead, as the objects have.
         """
-        marks = self.progress.marks
+        marks, phase = self.progress.marks, self.progress.phases[self._phase_position]
         if self._snapshot is not None:
+            phase.pop("marked_step", None)
             if position in marks:
-                packed, large = marks[position]
+                phase["marked_step"], packed, large = marks[position]
                 self.state.load_variables(self._snapshot, large)
                 self.state.load_values(packed, strict=False)
         elif self._is_saved:
             limit = EPOCH_MARK_BYTES if opens_epoch else MARK_BYTES
-            marks[position] = self.state.pack_small(limit, with_objects=opens_epoch)
+            marks[position] = phase["step"], *self.state.pack_small(limit, with_objects=opens_epoch)
 
     # The main worker's decisions. All workers must call these methods at the same place.
 
@@ -353,6 +368,9 @@ class Script:
     def broadcast(self, value: Any) -> Any:
         """Return a copy of the main worker's ``value``, and record it for workers that catch up."""
         position, marks = self._next_broadcast(), self.progress.marks
+        if self.loops[-1].source is None:  # a `break` may follow, and skip the end of the epoch
+            self.share_state()
+            self.mark((*position, 0))
         if not self.is_catching_up:
             produce = partial(encode, value, self.framework, "the value of run.broadcast()")
             marks[position] = self.main.decide("run.broadcast()", produce)
@@ -414,6 +432,10 @@ class Script:
         assert self._snapshot is not None
         saved = self._snapshot.loop
         self.state.load(self._snapshot, final=True)
+        if not saved["in_loop"]:  # the code after the last loop is going to run again
+            self.mark((self._target[0], END))
+        for phase in self.progress.phases.values():
+            phase.pop("marked_step", None)
         self._snapshot, self.saved_source = None, saved["source"]
         self.skipped_steps = self.progress.steps
         self.main.is_repeating = False
@@ -448,8 +470,9 @@ class Script:
             "progress": vars(self.progress),
             "in_loop": len(self.loops) > 1,
             "suspects": suspects.fingerprints(self.state),
+            "source": source.state() if source is not None else None,
         }
-        self.state.save(path, tree | {"source": source.state() if source is not None else None})
+        self.state.save(path, tree, self.loops[-1].variable_ids)
 
 
 script_of = cache(Script)

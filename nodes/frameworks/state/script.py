@@ -158,7 +158,12 @@ class ScriptState:
         self.framework.begin_loop()
         for attributes in self._plain.values():
             attributes.end_setup(self.framework, self._registered_ids())
-        self._initial_ids = {
+            attributes.watch_large(self.framework, self.tensor_addresses())
+        self._initial_ids = self.variable_ids()
+
+    def variable_ids(self) -> dict[str, int]:
+        """Return the ``id`` of each variable's value, to tell later whether its name was rebound."""
+        return {
             f"{label}.{key}": id(value)
             for label, namespace in self._namespaces().items()
             for key, value in namespace.items()
@@ -166,8 +171,11 @@ class ScriptState:
 
     # The state file
 
-    def save(self, path: Path, loop: Any) -> None:
+    def save(self, path: Path, loop: Any, loop_ids: Mapping[str, int] = {}) -> None:
         """Write the state and the loop's own tree to a file.
+
+        ``loop_ids`` are the `variable_ids` at the start of the innermost loop. What has not been
+        rebound since is loaded in place, because the opening code may have put it into a data set.
 
         Raises:
             UserError: An object or ``run.state`` has come to hold something that cannot be saved.
@@ -189,7 +197,9 @@ class ScriptState:
             return stored[address]
 
         packer = Packer(framework, store, identities=True)
+        ids = self.variable_ids().items() & (loop_ids or self._initial_ids).items()
         tree = {
+            "in_place": sorted(name for name, _ in ids),
             "objects": [
                 [key, label, key in self._latest, packer.pack(value, label)]
                 for key, (label, value) in self._living().items()
@@ -232,8 +242,8 @@ class ScriptState:
                 with tolerate:
                     unpacker.unpack(node, living[key][1], label)
         if final:
-            for name, node, in_place in tree["variables"]:
-                self._load_variable(unpacker, name, node, in_place=in_place)
+            for name, node, _ in tree["variables"]:
+                self._load_variable(unpacker, name, node, in_place=name in tree["in_place"])
             names = [_split_name(name) for name, _, _ in tree["variables"]]
             for label, attributes in self._plain.items():
                 attributes.reset_scalars(keep=[key for owner, key in names if owner == label])
@@ -326,6 +336,13 @@ class ScriptState:
         entries = self._pack(Packer(framework, store, identities=True), values)
         return bytes(msgpack.packb([entries, tensors]))
 
+    def pack_leaves(self, names: Collection[str]) -> bytes:
+        """Serialize the tensors and scalars that have these names in `checksums`."""
+        owners = {name.partition(".")[0] for name in names}
+        return self.pack_values(
+            {k: v for k, v in self.named_objects().items() if k in owners}, names
+        )
+
     def pack_small(self, max_bytes: int, *, with_objects: bool) -> tuple[bytes, list[str]]:
         """Pack as many variables, and objects other than optimizers, as fit in ``max_bytes``.
 
@@ -337,10 +354,11 @@ class ScriptState:
         for name, value in values.items():
             if not hasattr(value, "param_groups"):
                 with contextlib.suppress(OverflowError):
-                    sizes[name] = sum(self._tensor_sizes(value, name, MAX_ELEMENTS).values())
-        chosen = set()
-        for name in sorted(sizes, key=sizes.__getitem__):
-            if (max_bytes := max_bytes - sizes[name]) >= 0:
+                    sizes[name] = self._tensor_sizes(value, name, MAX_ELEMENTS)
+        chosen, tensors = set(), dict[Hashable, int]()
+        for name in sorted(sizes, key=lambda name: sum(sizes[name].values())):
+            if sum((tensors | sizes[name]).values()) <= max_bytes:
+                tensors |= sizes[name]
                 chosen.add(name)
         packed = self.pack_values({name: value for name, value in values.items() if name in chosen})
         return packed, [name for name in values if name not in chosen]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import math
 import sys
 import time
 import traceback
@@ -31,13 +30,12 @@ from nodes.frameworks.state.trees import (
     is_user_file,
     package_of,
 )
+from nodes.frameworks.state.variables import MAX_SAMPLES, hash_sample
 
 MAX_VALUES = 1000
 """The most values that are read from one variable."""
 MAX_ITEMS = 64
 """The most items that are read from one container."""
-MAX_SAMPLES = 4096
-"""The most elements that are read from one tensor."""
 MAX_DEPTH = 6
 MAX_NAMED = 20
 """The most variables that a message names."""
@@ -164,7 +162,8 @@ class _Reader:
         elif isinstance(value, int | float | range | np.generic):
             yield value
         elif framework.is_tensor(value):
-            yield None if framework.address(value) in self._tensors else self._sample(value)
+            is_saved = framework.address(value) in self._tensors
+            yield None if is_saved else hash_sample(value, framework)
         elif is_generator(value):
             yield xxhash.xxh32_intdigest(encode(value, framework))
         elif isinstance(value, CODE):
@@ -174,13 +173,6 @@ class _Reader:
             yield cls.__name__, len(items)
             for item in itertools.islice(items, MAX_ITEMS):
                 yield from self._read(item, depth + 1)
-
-    def _sample(self, tensor: Any) -> int:
-        """Hash evenly spaced elements. Slicing, unlike flattening, never copies the whole tensor."""
-        for axis in range(tensor.ndim):
-            if (stride := math.prod(tensor.shape) // MAX_SAMPLES) > 1:
-                tensor = tensor[(*[slice(None)] * axis, slice(None, None, stride))]
-        return xxhash.xxh32_intdigest(self._framework.to_bytes(tensor).data)
 
 
 def _items(value: Any) -> Any:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import math
 import sys
-from collections.abc import Collection, ItemsView, Iterator
+from collections.abc import Collection, Hashable, ItemsView, Iterator
 from typing import Any
 
 import msgpack
@@ -16,7 +18,9 @@ from nodes.frameworks.state.trees import CODE, Packer, is_user_defined
 MAX_ELEMENTS = 200_000
 """The most elements in the containers of a small value. Reading that many takes about 0.1 s."""
 MAX_ATTRIBUTE_BYTES = 64 << 20
-"""An attribute whose tensors are larger than this after the set-up counts as data, not as state."""
+"""An attribute whose tensors are larger than this after the set-up is only sampled for changes."""
+MAX_SAMPLES = 4096
+"""The size of a sample: the elements of a tensor, or the tensors of an attribute."""
 
 
 class Variables:
@@ -64,7 +68,7 @@ class Attributes:
     Args:
         owner: The object.
         ignored: The names of attributes that are never state.
-        max_bytes: An attribute whose tensors are larger than this after the set-up counts as data.
+        max_bytes: See `MAX_ATTRIBUTE_BYTES`.
     """
 
     def __init__(
@@ -74,6 +78,7 @@ class Attributes:
         self.owner, self._ignored = owner, ignored
         self._initial: dict[str, tuple[int, int | None]] | None = None  # identities and hashes
         self._initial_scalars: dict[str, Any] = {}
+        self._samples: dict[str, set[tuple[str, int]]] = {}
         self._changed: set[str] = set()
 
     def end_setup(self, framework: Framework, registered: Collection[int]) -> None:
@@ -93,6 +98,15 @@ class Attributes:
         if isinstance(value, int | float | str):
             self._initial_scalars[name] = value
 
+    def watch_large(self, framework: Framework, saved: Collection[Hashable]) -> None:
+        """Sample the attributes that were too large to hash, except for the tensors that are ``saved``.
+
+        An average of the weights then becomes state, but a data set that shuffles its indices does not.
+        """
+        for name, (_, content) in (self._initial or {}).items():
+            if content is None and name not in self._samples:
+                self._samples[name] = _sample_floats(vars(self.owner).get(name), framework, saved)
+
     def changed(self, framework: Framework, registered: Collection[int]) -> list[str]:
         """Return the names of the attributes that are state.
 
@@ -106,7 +120,9 @@ class Attributes:
         for name, value in self._candidates(registered):
             identity, initial = self._initial.get(name, (None, None))
             if initial is None and identity == id(value) and name not in self._changed:
-                continue  # it is still the data set or the file of the set-up
+                samples = self._samples.get(name)
+                if not samples or samples <= _sample_floats(value, framework):
+                    continue  # it is still the data set or the file of the set-up
             content = fingerprint(value, framework)
             if content is not None and (content != initial or name in self._changed):
                 names.append(name)
@@ -147,6 +163,32 @@ def _is_loader(value: Any) -> bool:
     """Return True for data with a ``state_dict``, whose position the loop over it saves itself."""
     cls = type(value)
     return hasattr(cls, "state_dict") and hasattr(cls, "__iter__") and not callable(value)
+
+
+def hash_sample(tensor: Any, framework: Framework) -> int:
+    """Hash evenly spaced elements. Slicing, unlike flattening, never copies the whole tensor."""
+    for axis in range(tensor.ndim):
+        if (stride := math.prod(tensor.shape) // MAX_SAMPLES) > 1:
+            tensor = tensor[(*[slice(None)] * axis, slice(None, None, stride))]
+    return xxhash.xxh32_intdigest(framework.to_bytes(tensor).data)
+
+
+def _sample_floats(
+    value: Any, framework: Framework, ignored: Collection[Hashable] = ()
+) -> set[tuple[str, int]]:
+    """Return the name and `hash_sample` of each tensor of floats, if the value can be saved."""
+    with contextlib.suppress(Exception):  # as in `fingerprint`
+        tensors: dict[str, Any] = {}
+        packer = Packer(
+            framework, lambda one, name: tensors.update({name: one}), limit=MAX_ELEMENTS
+        )
+        packer.pack(value, "")
+        return {
+            (name, hash_sample(one, framework))
+            for name, one in itertools.islice(tensors.items(), MAX_SAMPLES)
+            if "float" in framework.layout(one).dtype and framework.address(one) not in ignored
+        }
+    return set()
 
 
 def fingerprint(

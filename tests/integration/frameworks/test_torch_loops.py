@@ -84,3 +84,15 @@ def test_a_finished_run_goes_on_with_its_loaders_generator(tmp_path: Path) -> No
 
     execute(1)
     assert execute(2, tmp_path / "1") == execute(3)[:16]
+
+
+def test_a_finished_run_goes_on_in_training_mode(tmp_path: Path) -> None:
+    def script(epochs: int, start: Path | None) -> list[bool]:
+        with new_script(SavingGroup(start=start)):
+            run = paramserver.torch.prepare(model := torch.nn.Linear(1, 1))
+            modes = [model.training for _ in run.epochs(epochs) for _ in run.steps(1)]
+            model.eval()
+            run._script._save(tmp_path / str(epochs))
+            return modes
+
+    assert script(1, None) == script(2, tmp_path / "1") == [True]

@@ -85,6 +85,7 @@ class Fit:
         objects += [config.scheduler for config in trainer.lr_scheduler_configs]
         self.run = prepare(*objects, self, *self._attributes(), **options)
         self.run._saves_after_last_step = True
+        self._script.preload()  # the set-up needs the run's directories and its first epoch
         hooks_use_batch = hooks_use_batch and hooks.receive_batches(trainer)
         self.steps = Steps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]

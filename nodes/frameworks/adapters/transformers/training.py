@@ -234,6 +234,7 @@ class Training:
                     attributes.include(name)
         self.run = self._join(*objects, self._attributes, *callbacks)
         self.run._saves_after_last_step = True
+        self._script.preload()  # the trainer uses its state before the first epoch begins
         self.steps = self._create_steps(self.run)
         self._decisions = Decisions(self._script, [one.owner for one in callbacks])
 

@@ -192,6 +192,34 @@ def test_reload_best_between_phases(three: Threads, tmp_path: Path) -> None:
     assert values(three.run(script)) == [[10] * 5] * 3
 
 
+def test_the_state_of_an_epoch_that_a_broadcast_ends_is_shared(three: Threads) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(Model(1))
+        for number in run.epochs(6):
+            weight = epoch(run)
+            if run.is_main:
+                run.state.best = weight
+            if run.broadcast(number == 2):
+                break
+        return run.state.best
+
+    assert values(three.run(script)) == [15] * 3
+
+
+def test_each_fold_starts_from_the_main_workers_model_and_seeds(three: Threads) -> None:
+    def script(name: str) -> float:
+        for _ in range(3):
+            model = Model(1)
+            model.weights += random.randrange(1000)
+            run = NumpyRun(model)
+            for batch in run.steps(BATCHES):
+                step(run, batch, random.randrange(1000))
+            _ = run.is_main and random.random()  # as a validation's data loader does
+        return float(model.weights[0])
+
+    assert values(three.run(script)) == [alone(script)] * 3
+
+
 def test_a_shared_validation_never_mixes_two_models(tmp_path: Path) -> None:
     def script(name: str) -> None:
         epoch(run := NumpyRun(model := Model(1)))
@@ -217,7 +245,9 @@ def test_a_worker_that_catches_up_gets_the_recorded_results(three: Threads) -> N
     assert values(three.run(script)) == [("a", 65)] * 3
 
 
-@pytest.mark.parametrize("wait", [NumpyRun.barrier, lambda run: run.broadcast(None)])
+@pytest.mark.parametrize(
+    "wait", [NumpyRun.barrier, lambda run: run.broadcast(None), lambda _: NumpyRun(Model(1))]
+)
 def test_the_run_rolls_back_if_nobody_has_run_the_main_workers_code(
     wait: Any, tmp_path: Path
 ) -> None:

@@ -20,6 +20,7 @@ from safetensors.numpy import load_file
 
 from nodes.frameworks.state import (
     NUMPY,
+    Attributes,
     Generators,
     ScriptState,
     Snapshot,
@@ -186,6 +187,24 @@ def test_shared_variables_overwrite_neither_the_model_nor_the_data() -> None:
     main.train()
     other.state.load_values(main.state.pack_values(main.state.named_variables()))
     assert other.values() == main.values()
+
+
+def test_a_large_attribute_is_state_if_its_own_floats_change() -> None:
+    trainer, model = Trainer("a"), Model()
+    vars(trainer).update(models=[model], sampler={"rows": np.ones(4), "order": np.arange(4)})
+    state = registered(model, Attributes(trainer, max_bytes=0))
+    state.end_setup()
+    model.weight += 1
+    trainer.teacher.weight += 1
+    vars(trainer)["sampler"]["order"] += 1
+    assert list(state.named_variables()) == ["Trainer.teacher"]
+
+
+def test_a_tensor_with_two_names_counts_once_toward_a_marks_size() -> None:
+    state = registered(model := Model())
+    state.variables.params = model.weight
+    size = sum(tensor.nbytes for tensor in model.state_dict().values())
+    assert state.pack_small(size, with_objects=True)[1] == []
 
 
 def test_an_object_that_only_the_loop_creates_is_refused(tmp_path: Path) -> None:
