@@ -300,9 +300,9 @@ class Training:
             self._batches = None
 
     def _end(self) -> None:
-        self.close()
         # The trainer has just logged its summary, and added the last losses to their total.
         self._logged = len(self._trainer.state.log_history) - 1
         internals.clear_running_loss(self._trainer)
+        self.close()  # only now, because a finished run resumes with the attributes of this moment
         if self.run._rounds is None:
             self._script.compare(always=True)
