@@ -22,6 +22,7 @@ from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding,
 from nodes.frameworks.loop import Batch
 from nodes.frameworks.loop.run import IsMain, Iterations
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import Attributes
 from nodes.frameworks.torch.run import TorchRun, prepare
 from nodes.frameworks.torch.state import TORCH
 from nodes.frameworks.worker import host_first
@@ -177,7 +178,7 @@ class Accelerator(accelerate.Accelerator):
         self._run = prepare(
             *objects,
             self._loader_epochs,
-            self.project_configuration,  # which counts the calls of `save_state`
+            Attributes(self.project_configuration),  # which counts the calls of `save_state`
             microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
         )
         self._run._splits_batches = not accumulates
