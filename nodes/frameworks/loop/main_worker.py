@@ -94,7 +94,7 @@ class MainWorker:
         differing = [name for name in checksums if own.get(name) != checksums[name]]
         if names := set().union(*self._workers.exchange(label, differing).values()):
             state.load_values(self.decide(label, lambda: state.pack_leaves(names)))
-        return phase
+        return dict(phase)
 
     def share_state(self, owners: Collection[object] | None = None) -> None:
         """Give all workers the main worker's variables. Only those that differ are sent.
