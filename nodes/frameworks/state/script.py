@@ -162,12 +162,24 @@ class ScriptState:
         self._initial_ids = self.variable_ids()
 
     def variable_ids(self) -> dict[str, int]:
-        """Return the ``id`` of each variable's value, to tell later whether its name was rebound."""
+        """Return the identity of each variable's value, to tell later whether its name was rebound."""
         return {
-            f"{label}.{key}": id(value)
+            f"{label}.{key}": self._identity(value)
             for label, namespace in self._namespaces().items()
             for key, value in namespace.items()
         }
+
+    def _identity(self, value: Any) -> int:
+        """Identify an object without keeping it alive.
+
+        Python reuses an ``id``. If a later view of the data set were taken for the first one, a joining
+        worker would load it in place, and so overwrite its data.
+        """
+        if self.framework.is_tensor(value):
+            return hash((id(value), self.framework.address(value)))
+        if isinstance(value, tuple):
+            return hash((id(value), *map(self._identity, value)))
+        return id(value)
 
     # The state file
 
@@ -273,7 +285,7 @@ class ScriptState:
     def _pack(self, packer: Packer, values: Mapping[str, Any]) -> list[Any]:
         """Return the name and node of each value, and False if the script has rebound the name."""
         return [
-            [name, packer.pack(value, name), self._initial_ids.get(name) == id(value)]
+            [name, packer.pack(value, name), self._initial_ids.get(name) == self._identity(value)]
             for name, value in values.items()
         ]
 

@@ -294,7 +294,9 @@ class Unpacker:
             return into
         if (found := _find(detail)) is None or not (detail in _KNOWN or is_user_defined(found)):
             raise _missing(name, detail)
-        return found
+        # As after `self.loss = self.second_loss`, the saved name may be that of another method.
+        method = getattr(getattr(into, "__self__", None), detail.rpartition(".")[2], None)
+        return method if getattr(method, "__func__", None) is found else found
 
     def _unpack_object(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         kind, cls = detail

@@ -207,6 +207,20 @@ def test_a_tensor_with_two_names_counts_once_toward_a_marks_size() -> None:
     assert state.pack_small(size, with_objects=True)[1] == []
 
 
+def test_a_view_that_reuses_the_first_ones_id_does_not_overwrite_the_data(tmp_path: Path) -> None:
+    donor, joiner = Trainer("a"), Trainer("b")
+    del donor.batch
+    donor.batch = donor.data[2:]
+    donor.state.save(tmp_path / "state", None)
+    joiner.state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
+    assert joiner.values() == donor.values()
+
+
+def test_a_method_in_an_attribute_stays_bound() -> None:
+    donor, joiner = Trainer("a"), Trainer("b")
+    assert decode(encode(donor.values, NUMPY), NUMPY, joiner.train) == joiner.values
+
+
 def test_an_object_that_only_the_loop_creates_is_refused(tmp_path: Path) -> None:
     (donor := Trainer("a")).best = Model()
     donor.state.save(tmp_path / "state", None)
