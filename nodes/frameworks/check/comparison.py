@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from nodes.frameworks.check.journal import Kind, Record
+from nodes.frameworks.check.journal import JournalEntry, Kind
 from nodes.frameworks.check.text import Mismatch, TextLine, compare_lines, is_timing
 from paramserver.base import Floats, pluralize
 
@@ -59,14 +59,14 @@ class Observation:
         restarts: How often the run has returned to a checkpoint by itself.
     """
 
-    records: Sequence[Record] = ()
+    records: Sequence[JournalEntry] = ()
     weights: Mapping[str, TensorSummary] = field(default_factory=dict)
     files: Mapping[str, Content] = field(default_factory=dict)
     error: str | None = None
     exit_code: int = 0
     restarts: int = 0
 
-    def select(self, *kinds: Kind) -> list[Record]:
+    def select(self, *kinds: Kind) -> list[JournalEntry]:
         """Return the records of the given kinds, in order."""
         return [record for record in self.records if record.kind in kinds]
 

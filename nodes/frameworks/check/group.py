@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from nodes.frameworks.check.journal import VARIABLE, Journal, Kind, Record
+from nodes.frameworks.check.journal import VARIABLE, JournalEntry, Kind, RehearsalJournal
 from nodes.frameworks.group import Place, SaveState, StepSummary
 from nodes.frameworks.messages import SETUP, ReportScript, ScriptDirective
 from nodes.frameworks.state import ScriptState, suspects
@@ -39,7 +39,7 @@ def create_group(worker: WorkerPeer) -> ClusterGroup:
     """Return a worker's group, which is a `RehearsalGroup` if ``paramserver check`` has started it."""
     if (directory := os.environ.get(VARIABLE)) is None:
         return ClusterGroup(worker)
-    group = RehearsalGroup(worker, Journal(Path(directory)))
+    group = RehearsalGroup(worker, RehearsalJournal(Path(directory)))
     group.start()
     return group
 
@@ -52,7 +52,7 @@ class RehearsalGroup(ClusterGroup):
     as the user's consent to a loss that depends on the split.
     """
 
-    def __init__(self, worker: WorkerPeer, journal: Journal) -> None:
+    def __init__(self, worker: WorkerPeer, journal: RehearsalJournal) -> None:
         super().__init__(worker)
         self._journal = journal
         self._instructions = journal.instructions()
@@ -110,13 +110,15 @@ class RehearsalGroup(ClusterGroup):
     # Recording
 
     def _record(self, kind: Kind, text: str = "", values: Mapping[str, float] = {}) -> None:
-        record = Record(kind, self._pid, self.step, self._epoch, self._phase, text, dict(values))
+        record = JournalEntry(
+            kind, self._pid, self.step, self._epoch, self._phase, text, dict(values)
+        )
         self._journal.append(record)
 
     def _record_report(self, report: ReportScript, directive: ScriptDirective) -> None:
         for line in report.lines:
             if line.step != SETUP:
-                self._journal.append(Record("line", self._pid, line.step, text=line.text))
+                self._journal.append(JournalEntry("line", self._pid, line.step, text=line.text))
         if report.end is not None and report.end.exit_code:
             self._record(report.rejection or "failed", report.end.error)
         elif directive.end is not None and directive.end.exit_code == UserError.exit_code:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 VARIABLE = "_PARAMSERVER_CHECK"
-"""The environment variable that gives a worker the directory of its `Journal`."""
+"""The environment variable that gives a worker the directory of its `RehearsalJournal`."""
 
 Fault = Literal["pause", "join", "kill", "stop"]
 Kind = Literal[
@@ -49,7 +49,7 @@ class Instructions:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class JournalEntry:
     """One event in a worker.
 
     Attributes:
@@ -69,13 +69,13 @@ class Record:
     values: dict[str, float] = field(default_factory=dict)
 
 
-class Journal:
+class RehearsalJournal:
     """The instructions and the records of one scenario, in a directory that all its processes share."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._file = directory / "journal.jsonl"
-        self._records: list[Record] = []
+        self._records: list[JournalEntry] = []
         self._offset = 0
         self._grown_at = time.monotonic()
 
@@ -89,19 +89,19 @@ class Journal:
         """Return the instructions that were passed to `create`."""
         return Instructions(**json.loads((self.directory / "instructions.json").read_bytes()))
 
-    def append(self, record: Record) -> None:
+    def append(self, record: JournalEntry) -> None:
         """Add a record in a single write, so that it mixes with no other, and survives a kill."""
         with self._file.open("ab", buffering=0) as file:
             file.write(json.dumps(asdict(record)).encode() + b"\n")
 
-    def read(self, *kinds: Kind) -> list[Record]:
+    def read(self, *kinds: Kind) -> list[JournalEntry]:
         """Return the records of all workers in order: those of the given kinds, or else all."""
         with self._file.open("rb") as file:
             file.seek(self._offset)
             for line in file:
                 if not line.endswith(b"\n"):
                     break
-                self._records.append(Record(**json.loads(line)))
+                self._records.append(JournalEntry(**json.loads(line)))
                 self._offset += len(line)
                 self._grown_at = time.monotonic()
         return [record for record in self._records if not kinds or record.kind in kinds]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from nodes.frameworks.check.comparison import Comparison, Finding, Observation
-from nodes.frameworks.check.journal import Fault, Record
+from nodes.frameworks.check.journal import Fault, JournalEntry
 from paramserver.base import pluralize
 
 MAX_NOISE = 1e-3
@@ -160,7 +160,7 @@ def _members(run: Observation) -> set[int]:
 def _incidents(run: Observation) -> list[Finding]:
     """Return what the run itself has reported, without repetitions."""
 
-    def describe(record: Record) -> Finding:
+    def describe(record: JournalEntry) -> Finding:
         if record.kind == "warning":
             return Finding("warning", record.text)
         if record.kind == "deferred":

@@ -16,7 +16,7 @@ from pathlib import Path
 from nodes.frameworks.check import scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
 from nodes.frameworks.check.contents import read_content, read_weights
-from nodes.frameworks.check.journal import VARIABLE, Instructions, Journal, Record
+from nodes.frameworks.check.journal import VARIABLE, Instructions, JournalEntry, RehearsalJournal
 from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
 from nodes.frameworks.check.workspace import Workspace, absolute
 from nodes.frameworks.command import ScriptCommand
@@ -126,7 +126,7 @@ class CheckSession:
 
     def _observe(self, scenario: Scenario, fault_step: int) -> Observation:
         """Run one scenario in a fresh workspace, and collect its results."""
-        journal = Journal(self._folder(scenario))
+        journal = RehearsalJournal(self._folder(scenario))
         journal.create(replace(self._instructions, fault=scenario.fault, fault_step=fault_step))
         try:
             draw_status(f"{scenario.name}: copying files")
@@ -138,7 +138,7 @@ class CheckSession:
             draw_status("")
         for line in self._log(scenario):
             if line.startswith("warning: "):  # the driver's own, which no worker has recorded
-                journal.append(Record("warning", text=line.removeprefix("warning: ")))
+                journal.append(JournalEntry("warning", text=line.removeprefix("warning: ")))
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)
@@ -146,7 +146,7 @@ class CheckSession:
         weights = read_weights(journal.directory / "run" / MODEL_FILE)
         return Observation(journal.read(), weights, files, restarts=result.restarts)
 
-    def _train(self, scenario: Scenario, journal: Journal, *, resumes: bool) -> Result:
+    def _train(self, scenario: Scenario, journal: RehearsalJournal, *, resumes: bool) -> Result:
         """Execute ``paramserver run`` once, and return its result."""
         folder = journal.directory
         command = [sys.executable, "-P", "-m", "paramserver", "run", *self._options]
@@ -179,7 +179,7 @@ class CheckSession:
         result.exit_code = max(driver.returncode, ParamserverError.exit_code)
         return result
 
-    def _environment(self, journal: Journal) -> dict[str, str]:
+    def _environment(self, journal: RehearsalJournal) -> dict[str, str]:
         """Return a run's environment, without settings that would reach a real cluster or tracker."""
         variables = {
             name: value
@@ -189,7 +189,12 @@ class CheckSession:
         return variables | {VARIABLE: str(journal.directory), "PWD": str(self._workspace.directory)}
 
     def _watch(
-        self, driver: subprocess.Popen[bytes], scenario: Scenario, journal: Journal, *, stops: bool
+        self,
+        driver: subprocess.Popen[bytes],
+        scenario: Scenario,
+        journal: RehearsalJournal,
+        *,
+        stops: bool,
     ) -> None:
         """Show a run's progress until it ends. If ``stops`` is true, stop it at its fault.
 
@@ -216,7 +221,7 @@ class CheckSession:
                 echo(status)
 
 
-def _awaited(journal: Journal) -> str:
+def _awaited(journal: RehearsalJournal) -> str:
     """Return what a scenario is waiting for."""
     records = journal.read("started", "step", "fault", "deferred")
     if records and records[-1].kind == "step":

@@ -16,7 +16,7 @@ import torch
 
 from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
 from nodes.frameworks.adapters.lightning import hooks, internals, logs
-from nodes.frameworks.adapters.lightning.step import Steps
+from nodes.frameworks.adapters.lightning.step import LightningSteps
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes, decode, encode
 from nodes.frameworks.state.framework import LOCAL
@@ -87,7 +87,7 @@ class Fit:
         self.run._saves_after_last_step = True
         self._script.preload()  # the set-up needs the run's directories and its first epoch
         hooks_use_batch = hooks_use_batch and hooks.receive_batches(trainer)
-        self.steps = Steps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
+        self.steps = LightningSteps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]
         self._decisions = Decisions(self._script, [self._module, *callbacks])
         directories = internals.get_directories(trainer)

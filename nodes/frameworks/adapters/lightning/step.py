@@ -19,7 +19,7 @@ from paramserver.errors import UserError
 _MISSING = object()
 
 
-class Steps:
+class LightningSteps:
     """Computes the steps of one fit.
 
     Args:

@@ -69,7 +69,7 @@ class Arguments:
         return object.__new__, (type(self).__bases__[1],), self.__getstate__()
 
 
-class Accelerator:
+class AcceleratorMixin:
     """Extends the trainer's ``Accelerator``."""
 
     is_main_process = is_local_main_process = property(is_main)

@@ -32,7 +32,7 @@ LossWeight = Callable[[Any], Any]
 """Maps a collated batch to the number by which its summed loss is divided."""
 
 
-class Steps:
+class TrainerSteps:
     """Computes the steps of one call of ``train``.
 
     Args:

@@ -22,7 +22,7 @@ from transformers import Trainer
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
 from nodes.frameworks.adapters.files import staged
 from nodes.frameworks.adapters.transformers import internals, ranks
-from nodes.frameworks.adapters.transformers.step import LossWeight, Steps
+from nodes.frameworks.adapters.transformers.step import LossWeight, TrainerSteps
 from nodes.frameworks.adapters.transformers.training import (
     Placeholder,
     Training,
@@ -101,7 +101,7 @@ def prepare(
     own = [] if type(trainer) is Trainer else [type(trainer)]
     ranks.extend(trainer, _ElasticTrainer, *own, internals.StagingTrainer)
     ranks.extend(trainer.args, ranks.Arguments, type(trainer.args))
-    ranks.extend(trainer.accelerator, ranks.Accelerator, type(trainer.accelerator))
+    ranks.extend(trainer.accelerator, ranks.AcceleratorMixin, type(trainer.accelerator))
     trainer.callback_handler.call_event = trainer._call_event
     return trainer
 
@@ -152,7 +152,7 @@ class _ElasticTrainer(internals.PrivateOverrides):
         if script_of(TORCH).is_catching_up:  # the run's state is newer, or the same
             resume_from_checkpoint = None
             _keep_saved_models(self.model.__class__)
-        create_steps = partial(Steps, self, super(), loss_weight=self._declared_weight)
+        create_steps = partial(TrainerSteps, self, super(), loss_weight=self._declared_weight)
         self._training = Training(self, self._join, create_steps)
         with contextlib.closing(self._training), ranks.read_by("library"):
             return super().train(resume_from_checkpoint, *arguments, **options)

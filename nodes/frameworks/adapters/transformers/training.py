@@ -22,7 +22,7 @@ from transformers.trainer_utils import has_length
 
 from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
 from nodes.frameworks.adapters.transformers import internals
-from nodes.frameworks.adapters.transformers.step import Steps
+from nodes.frameworks.adapters.transformers.step import TrainerSteps
 from nodes.frameworks.data import Uncollated
 from nodes.frameworks.loop import Batch
 from nodes.frameworks.loop.script import script_of
@@ -73,7 +73,7 @@ class Training:
     Args:
         trainer: The trainer.
         join: Registers some objects, and returns the run.
-        create_steps: Returns the `Steps` of that run.
+        create_steps: Returns the `TrainerSteps` of that run.
 
     Attributes:
         run: The run, from the event ``on_train_begin`` on.
@@ -85,14 +85,17 @@ class Training:
     """
 
     def __init__(
-        self, trainer: Any, join: Callable[..., TorchRun], create_steps: Callable[[TorchRun], Steps]
+        self,
+        trainer: Any,
+        join: Callable[..., TorchRun],
+        create_steps: Callable[[TorchRun], TrainerSteps],
     ) -> None:
         self._trainer, self._script = trainer, script_of(TORCH)
         self._join, self._create_steps = join, create_steps
         self._attributes = HookAttributes(trainer, trainer.model, _NOT_ATTRIBUTES)
         self._watched = {id(one.owner): one for one in attributes_of_callbacks(trainer)}
         self.run: TorchRun
-        self.steps: Steps | None = None
+        self.steps: TrainerSteps | None = None
         self.best: dict[str, Any] | None = None
         self.all_workers_log = self.has_saved = False
         self._epochs: Generator[int] | None = None

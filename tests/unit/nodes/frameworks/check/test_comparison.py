@@ -7,22 +7,22 @@ import pytest
 
 from nodes.frameworks.check import scenarios
 from nodes.frameworks.check.comparison import Comparison, Content, Observation, TensorSummary
-from nodes.frameworks.check.journal import Record
+from nodes.frameworks.check.journal import JournalEntry
 from nodes.frameworks.check.text import TextLine
 
-FAULT = Record("fault", step=6, epoch=1)
-JOINED = (FAULT, Record("started", pid=2), Record("step", pid=2, step=7, epoch=1))
+FAULT = JournalEntry("fault", step=6, epoch=1)
+JOINED = (FAULT, JournalEntry("started", pid=2), JournalEntry("step", pid=2, step=7, epoch=1))
 
 
-def run(*records: Record, weight: float = 1.0, **files: Content) -> Observation:
+def run(*records: JournalEntry, weight: float = 1.0, **files: Content) -> Observation:
     """Return a run of three epochs of four steps."""
-    steps = [Record("step", step=step + 1, epoch=step // 4) for step in range(12)]
+    steps = [JournalEntry("step", step=step + 1, epoch=step // 4) for step in range(12)]
     weights = {"w": TensorSummary(repr(weight), np.array([weight], np.float32))}
     return Observation([*records, *steps], weights, files)
 
 
-def line(text: str, step: int = 12) -> Record:
-    return Record("line", step=step, text=text)
+def line(text: str, step: int = 12) -> JournalEntry:
+    return JournalEntry("line", step=step, text=text)
 
 
 def log(*lines: str) -> Content:
@@ -64,14 +64,14 @@ def test_weights_may_differ_only_as_undisturbed_runs_do(
     [
         ((), "inconclusive"),
         (JOINED[:2], "inconclusive"),
-        ((*JOINED, Record("deferred", pid=2, text="data")), "inconclusive"),
-        ((*JOINED, Record("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
-        ((*JOINED, Record("turned_away", pid=2, text="data")), "failed"),
-        ((*JOINED, Record("failed", text="NameError")), "failed"),
+        ((*JOINED, JournalEntry("deferred", pid=2, text="data")), "inconclusive"),
+        ((*JOINED, JournalEntry("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
+        ((*JOINED, JournalEntry("turned_away", pid=2, text="data")), "failed"),
+        ((*JOINED, JournalEntry("failed", text="NameError")), "failed"),
     ],
 )
 def test_equal_results_pass_only_if_a_worker_has_joined(
-    records: tuple[Record, ...], status: str
+    records: tuple[JournalEntry, ...], status: str
 ) -> None:
     assert (
         scenarios.judge(scenarios.JOIN, run(*records), Comparison(run(), run()), run()).status
@@ -112,7 +112,9 @@ def test_a_printed_average_may_be_wrong_only_for_a_while_after_a_fault() -> None
 
 def test_only_repeatable_metrics_are_compared() -> None:
     def logged(score: float, rate: float) -> Observation:
-        return run(Record("metrics", values={"score": score, "rate": rate, "empty": float("nan")}))
+        return run(
+            JournalEntry("metrics", values={"score": score, "rate": rate, "empty": float("nan")})
+        )
 
     assert not severities(logged(1, 5), logged(1, 7), logged(1, 6))
     assert severities(logged(1, 5), logged(2, 5), logged(1, 6)) == ["failure"]
@@ -143,8 +145,8 @@ def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> Non
 
 
 def test_a_lost_counter_is_named_although_it_has_had_no_effect_yet() -> None:
-    def variables(step: int, count: int, total: int) -> Record:
-        return Record("variables", step=step, values={"count": count, "total": total})
+    def variables(step: int, count: int, total: int) -> JournalEntry:
+        return JournalEntry("variables", step=step, values={"count": count, "total": total})
 
     baseline = run(variables(7, count=7, total=3), variables(11, count=11, total=3))
     joined = run(*JOINED, variables(7, count=1, total=1), variables(11, count=5, total=3))
@@ -155,15 +157,15 @@ def test_a_lost_counter_is_named_although_it_has_had_no_effect_yet() -> None:
 
 def test_a_microbatchs_loss_in_the_output_gets_a_remedy() -> None:
     baseline = run(line("loss 4.16"))
-    actual = run(line("loss 4.17"), Record("step", pid=2, step=1))
+    actual = run(line("loss 4.17"), JournalEntry("step", pid=2, step=1))
     result = scenarios.judge(scenarios.TWO_WORKERS, actual, Comparison(baseline, baseline), None)
     assert result.status == "failed"
     assert "batch.loss" in result.findings[-1].text
 
 
 def test_suspects_are_neither_noise_nor_a_workers_own_microbatch() -> None:
-    def variables(x: int, count: int, noise: int) -> Record:
-        return Record("variables", step=7, values={"x": x, "count": count, "noise": noise})
+    def variables(x: int, count: int, noise: int) -> JournalEntry:
+        return JournalEntry("variables", step=7, values={"x": x, "count": count, "noise": noise})
 
     comparison = Comparison(run(variables(2, 7, 0)), run(variables(2, 7, 1)))
     healthy = run(variables(1, 7, 2), variables(2, 7, 3))
@@ -180,13 +182,15 @@ def test_faults_strike_within_a_later_epoch_of_the_last_phase(
 ) -> None:
     records = []
     for index in range(phases * epochs * steps):
-        step = Record("step", step=index + 1, epoch=index // steps, phase=index // steps // epochs)
+        step = JournalEntry(
+            "step", step=index + 1, epoch=index // steps, phase=index // steps // epochs
+        )
         place = "step" if step.step % steps else "loop_end"
         records += [step, replace(step, kind="boundary", text=place)]
     assert scenarios.choose_fault_step(Observation(records)) == expected
 
 
 def test_faults_do_not_strike_between_two_loops_of_an_epoch() -> None:
-    records = [Record("boundary", step=step, text="step") for step in range(1, 8)]
-    records += [Record("loop", step=4), Record("step", step=8)]
+    records = [JournalEntry("boundary", step=step, text="step") for step in range(1, 8)]
+    records += [JournalEntry("loop", step=4), JournalEntry("step", step=8)]
     assert scenarios.choose_fault_step(Observation(records)) == 5
