@@ -271,12 +271,24 @@ ensure_slurm() {
   done >/dev/null 2>&1
 }
 
+# Make OpenSSH available, or fail. Installing the server would open port 22 of this machine, so it is
+# only unpacked into .venv, where tests/harness/managers/ssh.py finds it.
+ensure_openssh() {
+  local packages
+  command -v ssh >/dev/null || apt_install openssh-client || return 1
+  [[ ! -x $venv/openssh/usr/sbin/sshd && ! -x /usr/sbin/sshd ]] || return 0
+  apt-get -qq update >/dev/null 2>&1 || true
+  mapfile -t packages < <(apt_missing openssh-server)
+  ((${#packages[@]} > 0)) && apt_unpack "$venv/openssh" "${packages[@]}"
+}
+
 # Install the system packages that the cluster manager $1 and its sandbox need, or fail.
 ensure_manager() {
   PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2 || return 1
   case $1 in
   spark) command -v java >/dev/null || apt_install default-jre-headless ;;
   slurm) ensure_slurm ;;
+  ssh*) ensure_openssh && { PATH=$PATH:/usr/sbin command -v nft >/dev/null || apt_install nftables; } ;;
   esac
 }
 

@@ -22,12 +22,15 @@ from tests.harness.managers.contract import Manager
 from tests.harness.managers.ray import open_ray
 from tests.harness.managers.slurm import run_slurm
 from tests.harness.managers.spark import open_spark
+from tests.harness.managers.ssh import open_ssh
 from tests.harness.process import environment
 
 MANAGERS: dict[str, Callable[[Path], AbstractContextManager[Manager]]] = {
     "ray": lambda _: open_ray(nodes=3, cpus=2),  # each has room for a worker and a shard
     "spark": open_spark,
     "slurm": lambda _: run_slurm(),
+    "ssh": lambda _: open_ssh(),
+    "ssh-firewall": lambda _: open_ssh(only_port_22=True),
 }
 PLACEHOLDER = "{}"
 
