@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import socket
 from collections.abc import Callable, Coroutine
 from functools import partial
 
@@ -20,6 +21,7 @@ from paramserver.config import (
     TlsConfig,
     is_loopback,
     split_address,
+    tunneled_host,
 )
 from paramserver.errors import NotReady
 from paramserver.monitor import log_cluster_events, page_url
@@ -78,6 +80,8 @@ def run_in_foreground(
         config = config.model_copy(update={"cluster": cluster})
         if info.remote:
             config, monitor = listening_toward(config, info.join), watch_driver
+        if info.tunneled:
+            config = behind_tunnel(config)
     peer = Peer(
         without_zookeeper(config) if join is not None or embedded else config,
         me,
@@ -121,6 +125,12 @@ def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
             "address of the driver's machine that the peers can reach"
         ) from error
     return config.model_copy(update={"cluster": config.cluster.model_copy(update={"host": host})})
+
+
+def behind_tunnel(config: PeerConfig) -> PeerConfig:
+    """Return a copy of ``config`` for a worker that reaches its driver only through a tunnel."""
+    cluster = config.cluster.model_copy(update={"advertise": tunneled_host(socket.gethostname())})
+    return config.model_copy(update={"cluster": cluster})
 
 
 async def _serve(

@@ -27,9 +27,11 @@ if TYPE_CHECKING:
         check_join,
         is_loopback,
         is_peer_address,
+        is_tunneled,
         join_address,
         parse_address,
         split_address,
+        tunneled_host,
     )
     from paramserver.config.documents import (
         MAX_DOCUMENT_BYTES,

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from paramserver.errors import UserError
 
 ZOOKEEPER_PORT = 2181
+_TUNNELED = ".tunnel.invalid"  # no name in the domain "invalid" ever resolves (RFC 6761)
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,62})"
 _HOST = re.compile(rf"(\[[0-9A-Fa-f:.]+\]|{_LABEL}(?:\.{_LABEL})*)(?::(\d{{1,5}}))?")
 _CHROOT = re.compile(r"(/(?!\.{1,2}(?:/|\Z))[A-Za-z0-9._-]+)*")
@@ -82,6 +83,20 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
         return False
+
+
+def tunneled_host(machine: str) -> str:
+    """Return the host that a worker advertises if its only way to the cluster is a tunnel.
+
+    Its loopback address would pass for one of the driver's machine. Instead it advertises a name that
+    is made from that of its own ``machine``, and to which nobody tries to connect.
+    """
+    return re.sub("[^A-Za-z0-9-]", "-", machine)[:63] + _TUNNELED
+
+
+def is_tunneled(host: str) -> bool:
+    """Return True if ``host`` is a result of `tunneled_host`."""
+    return host.endswith(_TUNNELED)
 
 
 def check_join(join: str | None) -> None:

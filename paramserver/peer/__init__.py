@@ -9,6 +9,7 @@ Start reading at `peer`.
     drain           hands the peer's slices and work to other peers before it exits
     map_exchange    keeps shards that shut down on the same cluster map, without the coordinator
     broken_links    reports the shards that this peer cannot reach, and gets maps past a broken link
+    neighbors       finds the members to which a driver may forward connections
     watchdog        ends a peer whose coordinator or driver is gone for good
     limits          finds the process's memory limit, and raises its limit on open files
     driver_process  runs the driver of a detached run as a child of a shard

@@ -56,10 +56,11 @@ from paramserver.config import (
     StatusTokens,
     WorkerScope,
     is_loopback,
+    is_tunneled,
     join_address,
     read_status_tokens,
 )
-from paramserver.errors import NotReady, StorageFailed, Unsupported
+from paramserver.errors import ConfigurationError, NotReady, StorageFailed, Unsupported
 from paramserver.monitor import (
     DialBackService,
     HealthMonitor,
@@ -74,10 +75,13 @@ from paramserver.peer.broken_links import follow_schedulers_maps, report_broken_
 from paramserver.peer.drain import Drain
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
 from paramserver.peer.map_exchange import MapExchange
+from paramserver.peer.neighbors import locate_neighbor
 from paramserver.peer.requests import RequestRouter
 from paramserver.rpc import (
+    GATEWAY_ROLE,
     ConnectionPool,
     DialMonitor,
+    Gateway,
     Identity,
     Listener,
     LoopbackChannel,
@@ -123,6 +127,7 @@ class Peer:
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.
+        ConfigurationError: ``shard`` is set for a peer behind a tunnel.
     """
 
     def __init__(
@@ -151,7 +156,10 @@ class Peer:
         self.view = MapView()
         self.maps = LocalMap(self.view)
         self.join = join
-        self._candidate = candidate
+        tunneled = is_tunneled(config.cluster.advertise or "")
+        if tunneled and shard:
+            raise ConfigurationError(f"{me.name} is behind a tunnel, so it cannot be a shard")
+        self._candidate = candidate and not tunneled
         self._clock = clock
         self._open_page = open_page
         self._role = role
@@ -159,15 +167,23 @@ class Peer:
         self._timeout = timeout = config.cluster.timeout
         patience = config.cluster.recovery_timeout if waits_for_coordinator else 0.0
         self._join_timeout = max(timeout, patience)
-        self._identity = Identity(config.cluster.name, me.name, me.incarnation)
         self._hosts_coordinator = join is None and config.cluster.zookeeper.address is None
+        is_gateway = self._hosts_coordinator and not candidate  # a driver with its own cluster
+        self._identity = Identity(
+            config.cluster.name, me.name, me.incarnation, GATEWAY_ROLE if is_gateway else "peer"
+        )
         self._coordinator: Coordinator | None = None
         self._listener: Listener | None = None
         self._drain: Drain | None = None
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
         """The names of this peer's roles; empty for a standby peer."""
         self._network = network or TcpNetwork(
-            self._identity, secret, config.cluster.tls, idle_timeout=idle_timeout_for(timeout)
+            self._identity,
+            secret,
+            config.cluster.tls,
+            idle_timeout=idle_timeout_for(timeout),
+            gateway=Gateway(secret, self._locate_neighbor, timeout) if is_gateway else None,
+            tunnel=join if tunneled else None,
         )
         self._dials = dials = DialMonitor(self._network, clock, config.cluster.failure_timeout)
         self.pool = ConnectionPool(dials)
@@ -513,11 +529,18 @@ class Peer:
         self.view.update(cluster_map)
         self.runs.reconcile(cluster_map, group)
 
+    async def _locate_neighbor(self, address: str) -> str | None:
+        if self._coordinator is None:
+            return None
+        return await locate_neighbor(address, self._coordinator, self.pool, self.config.cluster)
+
     def _address_of(self, name: str) -> str | None:
-        """Return a member's address, or "" if it may be a loopback address of another machine."""
+        """Return a member's address, or "" if it is tunneled or may be another machine's loopback."""
         member = self.coordinator.members.current.get(name)
         if member is None:
             return None
+        if is_tunneled(member.host):
+            return ""
         return "" if is_local(member.address) and not is_local(self.address) else member.address
 
     def _unreachable_from(self, name: str) -> tuple[str, ...]:

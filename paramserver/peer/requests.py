@@ -168,7 +168,7 @@ class RequestRouter:
                 f"peer {self.me.name} cannot create or drop tables: it is refused, because {refusal}"
             )
         leader = self.coordinator.leader()
-        forwarded = request.connection.remote.role == "peer"
+        forwarded = request.connection.remote.role != "client"
         if leader is None or leader.name == self.me.name or forwarded:
             raise NotReady("the cluster currently has no leader: retry shortly")
         timeout = LONG_POLL_FRACTION * self.timeout

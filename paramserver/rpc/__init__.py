@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     )
     from paramserver.rpc.tcp.arena import ARENA
     from paramserver.rpc.tcp.dial import connect
+    from paramserver.rpc.tcp.gateway import GATEWAY_ROLE, Gateway
     from paramserver.rpc.tcp.liveness import idle_timeout_for
     from paramserver.rpc.tcp.network import TcpNetwork
     from paramserver.rpc.tcp.server import Server

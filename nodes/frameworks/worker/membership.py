@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import PeerId, new_identity
-from paramserver.cli import listening_toward, without_zookeeper
+from paramserver.cli import behind_tunnel, listening_toward, without_zookeeper
 from paramserver.config import (
     ClusterSecret,
     PeerConfig,
@@ -69,6 +69,8 @@ def find_membership(
     if info is not None and info.join:
         join, secret = info.join, info.secret
         config = _in_cluster(config, config.cluster.name)
+        if info.tunneled:
+            config = behind_tunnel(config)
     elif join is not None or zookeeper is not None:
         secret = read_secret(config, join)
     else:

@@ -27,12 +27,15 @@ class BootstrapInfo:
         join: The driver's ``host:port``.
         remote: True if a cluster manager started the peer. The peer then listens on the interface that
             reaches the driver, and exits when the driver is gone.
+        tunneled: True if ``join`` is the local end of a tunnel to the driver. The peer then reaches all
+            others through the driver, and none reaches it, so it cannot be a shard.
         version: The driver's version of this package.
     """
 
     secret: ClusterSecret = field(repr=False)
     join: str
     remote: bool = False
+    tunneled: bool = False
     version: str = __version__
 
     def encode(self) -> bytes:

@@ -5,6 +5,7 @@ The format of the bytes is defined in `paramserver.rpc.wire`. Start reading at `
     network         implements `paramserver.rpc.network.Network`
     dial            opens a connection
     server          accepts connections
+    gateway         reaches all peers of a machine through one port
     connection      runs the handshake, and multiplexes requests and replies
     pending         tracks outgoing requests and their timeouts
     frame_stream    reads and writes frames, applies backpressure, and closes the stream

@@ -42,6 +42,7 @@ from paramserver.rpc.requests import (
     handshake_error,
 )
 from paramserver.rpc.tcp.frame_stream import FrameStream
+from paramserver.rpc.tcp.gateway import Gateway
 from paramserver.rpc.tcp.liveness import (
     CLIENT_IDLE_TICKS,
     SERVER_IDLE_TICKS,
@@ -68,6 +69,7 @@ from paramserver.rpc.wire.handshake import (
 )
 from paramserver.rpc.wire.messages import (
     Failure,
+    Forward,
     MemoryOpened,
     OfferMemory,
     Ping,
@@ -110,6 +112,7 @@ class Connection(FrameStream):
         budget: Bounds the memory of incoming request bodies; required with ``handler``.
         handshake_timeout: Seconds that the remote end has to authenticate.
         traffic: Counts the frames that are sent.
+        gateway: Takes over the socket if the client asks to be forwarded to another peer.
     """
 
     def __init__(
@@ -123,9 +126,11 @@ class Connection(FrameStream):
         budget: ReceiveBudget | None = None,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
         traffic: Traffic | None = None,
+        gateway: Gateway | None = None,
     ) -> None:
         super().__init__(limits, checksum, traffic or Traffic())
         self._handshake = handshake
+        self._gateway = gateway
         self._credentials = credentials
         self._certificate = b""
         self._unix = False
@@ -176,7 +181,7 @@ class Connection(FrameStream):
         if tls.remote_speaks_tls is None:
             return
         if not tls.remote_speaks_tls:
-            # If TLS is required, `_handle_handshake` accepts only a reason for closing.
+            # If TLS is required, `_handle_handshake` accepts only `Failure` and `Forward`.
             self._detach_tls()
             return
         if not tls.started:
@@ -212,6 +217,11 @@ class Connection(FrameStream):
         message = _decode_transport_message(frame)
         if isinstance(message, Failure):
             self._begin_close(handshake_error(message))
+            return
+        if isinstance(message, Forward) and self._gateway is not None and self._tls is None:
+            assert self._transport is not None
+            self._gateway.accept(message, self._transport.get_extra_info("socket").dup())
+            self._begin_close(None)  # the duplicate keeps the TCP connection open
             return
         if self._tls is None and self._credentials.requires_tls(unix=self._unix):
             if self.is_client:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from paramserver.base import connect_to
 from paramserver.config import ClusterSecret, Keyring, TlsConfig, accepted_secrets
 from paramserver.errors import (
     AuthenticationFailed,
@@ -18,6 +17,7 @@ from paramserver.errors import (
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.tcp import same_host
 from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.gateway import GATEWAY_ROLE, Routes
 from paramserver.rpc.tcp.tls.credentials import load_credentials
 from paramserver.rpc.wire.frames import Limits
 from paramserver.rpc.wire.handshake import ClientHandshake, Identity
@@ -34,6 +34,7 @@ async def connect(
     limits: Limits | None = None,
     checksum: bool | None = None,
     traffic: Traffic | None = None,
+    routes: Routes | None = None,
 ) -> Connection:
     """Connect to a server and complete the handshake.
 
@@ -51,6 +52,7 @@ async def connect(
         limits: Maximum frame sizes.
         checksum: Whether to checksum bodies; by default only between different hosts, without TLS.
         traffic: Counts the frames that are sent.
+        routes: Opens the TCP socket, and is told if the server is a gateway.
 
     Raises:
         Unreachable: Nothing responded in time, or the server does not speak this protocol.
@@ -59,7 +61,10 @@ async def connect(
     """
     loop = asyncio.get_running_loop()
     deadline, tried = loop.time() + timeout, accepted_secrets(secret)
-    attempt = partial(_connect, address, identity, tls, idle_timeout, limits, checksum, traffic)
+    routes = routes or Routes(secret)
+    attempt = partial(
+        _connect, address, identity, tls, idle_timeout, limits, checksum, traffic, routes
+    )
     try:
         return await attempt(secret, timeout)
     except AuthenticationFailed as refusal:
@@ -85,6 +90,7 @@ async def _connect(
     limits: Limits | None,
     checksum: bool | None,
     traffic: Traffic | None,
+    routes: Routes,
     secret: ClusterSecret,
     timeout: float,
 ) -> Connection:
@@ -102,20 +108,20 @@ async def _connect(
         )
 
     connection: Connection | None = None
+    tcp_sock = None
     try:
         async with asyncio.timeout(timeout) as deadline:
             if address.startswith("unix:"):
                 _, connection = await loop.create_unix_connection(create_protocol, address[5:])
-            elif (unix_sock := same_host.connect(address)) is not None:
+            elif not routes.needs_tunnel(address) and (unix_sock := same_host.connect(address)):
                 _, connection = await loop.create_unix_connection(create_protocol, sock=unix_sock)
             else:
-                host, _, port = address.rpartition(":")
                 if credentials.requires_tls(unix=False):
                     # The first call imports a library, which is not the server's delay.
                     deadline.reschedule(None)
                     credentials.contexts()
                     deadline.reschedule(loop.time() + timeout)
-                tcp_sock = await connect_to(host.strip("[]"), int(port), timeout=timeout)
+                tcp_sock = await routes.connect(address, timeout)
                 _, connection = await loop.create_connection(create_protocol, sock=tcp_sock)
             connection.address = address
             await asyncio.shield(connection.opened)
@@ -148,4 +154,6 @@ async def _connect(
         if connection is not None:
             connection.abort()
         raise
+    if tcp_sock is not None and connection.remote.role == GATEWAY_ROLE:
+        routes.gateway = routes.gateway or address
     return connection

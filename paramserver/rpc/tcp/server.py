@@ -15,6 +15,7 @@ from paramserver.rpc.receive_budget import BodyProgress, ReceiveBudget, find_sta
 from paramserver.rpc.requests import Handler
 from paramserver.rpc.tcp import same_host
 from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.gateway import Gateway
 from paramserver.rpc.tcp.tls.credentials import load_credentials
 from paramserver.rpc.wire.frames import Limits
 from paramserver.rpc.wire.handshake import Identity, ServerHandshake
@@ -41,6 +42,7 @@ class Server:
         handshake_timeout: Seconds that a client has to authenticate.
         idle_timeout: Seconds without expected data that close a connection.
         traffic: Counts the frames that are sent.
+        gateway: Forwards connections to other peers; it is closed with the server.
     """
 
     def __init__(
@@ -56,7 +58,9 @@ class Server:
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
         idle_timeout: float = IDLE_TIMEOUT,
         traffic: Traffic | None = None,
+        gateway: Gateway | None = None,
     ) -> None:
+        self._gateway = gateway
         self._traffic = traffic
         self._identity = identity
         self._secret = secret
@@ -147,6 +151,7 @@ class Server:
             budget=self._budget,
             handshake_timeout=self._handshake_timeout,
             traffic=self._traffic,
+            gateway=self._gateway,
         )
         if len(self._connections) >= self._max_connections:
             self._shed_connection(connection)
@@ -208,3 +213,5 @@ class Server:
         finally:
             for connection in connections:
                 connection.abort()
+            if self._gateway is not None:
+                await self._gateway.close()

@@ -40,7 +40,7 @@ MAX_NAME = 200
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Identifies one end of a connection; ``role`` is "peer" or "client"."""
+    """Identifies one end of a connection; ``role`` is "peer", "gateway" or "client"."""
 
     cluster: str
     name: str

@@ -70,6 +70,17 @@ class Reauthenticate:
     fingerprints: Fingerprints
 
 
+@message(12)
+class Forward:
+    """Sent in place of `Hello`: asks a gateway to forward this connection to the peer at ``address``.
+
+    ``proof`` is an HMAC of the address under the cluster secret.
+    """
+
+    address: str
+    proof: bytes
+
+
 @message(FAILURE)
 class Failure:
     """An error reply to a request or to a handshake message.

@@ -211,7 +211,7 @@ def open_ssh(
             stack.callback(host.power_off)
             host.power_on()
         names = ",".join(host.name for host in machines)
-        options = ("--on", "ssh", "--hosts", names, "--python", sys.executable)
+        options = ("--on", "ssh", "--hosts", names, "--set", f"launch.ssh.python={sys.executable}")
         yield SshNetwork(driver, machines, directory / ".ssh", options)
 
 

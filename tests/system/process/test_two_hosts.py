@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.config import create_secret_file
 from tests.harness.machines import (
     FAR_ADDRESS,
     NEAR_ADDRESS,
@@ -19,6 +20,7 @@ from tests.harness.machines import (
     two_machines,
     without_dns,
 )
+from tests.harness.numpy_scripts.runs import assert_trained, copy_script, events
 from tests.harness.process import Running
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -112,6 +114,33 @@ def test_worker_that_cannot_reach_the_scheduler_is_named(hosts: Hosts) -> None:
     error = hosts.run(hosts.a, *TRAIN, "--set", "cluster.recovery_timeout=5", code=75)
     assert "worker walled has joined the cluster, but did not reach" in error
     assert f"scheduler at {NEAR_ADDRESS}:7001" in error
+
+
+def test_run_that_listens_needs_only_that_port(hosts: Hosts) -> None:
+    home = copy_script(hosts.home)
+    (home / "slow").touch()
+    create_secret_file(home / ".paramserver-local.secret")
+    add_firewall(hosts.a, "ct state new tcp dport != 7000 drop")
+    add_firewall(hosts.b, "ct state new drop")
+    options = ("--workers=1", "--output=out", "--json", *LISTEN)
+    driver = hosts.start(hosts.a, "run", *options, "code/fit.py", until="add a worker")
+    worker = hosts.start(hosts.b, "worker", *JOIN, "--name", "far", "code/fit.py")
+    driver.wait_until(lambda: len(events(home, "joined")) == 2)
+    epochs = len(events(home, "epoch"))
+    driver.wait_until(lambda: len(events(home, "epoch")) > epochs)
+    assert "healthy" in hosts.run(hosts.b, "status", *JOIN)
+    (home / "slow").unlink()
+    code, result = driver.finish()
+    assert (code, worker.process.wait(60)) == (0, 0), driver.stderr + worker.stderr
+    assert result["time_breakdown"]["workers"]["far"]["compute"] > 0
+    assert_trained(home)
+
+
+def test_run_that_joins_finds_the_default_secret(hosts: Hosts) -> None:
+    copy_script(hosts.home)
+    hosts.coordinator()
+    hosts.run(hosts.b, "run", *JOIN, "--workers=1", "--output=out", "code/fit.py")
+    assert_trained(hosts.home)
 
 
 def test_doctor_finds_an_mtu_black_hole(hosts: Hosts) -> None:

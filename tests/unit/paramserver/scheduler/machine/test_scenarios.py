@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 27, "ca7aa84d2817b155f20358615e45743ceb3c94fcbbf4563f9b605e971ad93ca9"
+STATES = 28, "ca7aa84d2817b155f20358615e45743ceb3c94fcbbf4563f9b605e971ad93ca9"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

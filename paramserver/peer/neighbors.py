@@ -1,0 +1,42 @@
+"""Decides to which peers a run's driver forwards connections; see `paramserver.rpc.tcp.gateway`."""
+
+from __future__ import annotations
+
+import contextlib
+
+from paramserver.base import PeerId
+from paramserver.cluster import Coordinator
+from paramserver.config import ClusterConfig, is_loopback, join_address
+from paramserver.errors import ParamserverError
+from paramserver.rpc import ConnectionPool
+
+_LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+async def locate_neighbor(
+    address: str, coordinator: Coordinator, pool: ConnectionPool, cluster: ClusterConfig
+) -> str | None:
+    """Return where the member that advertises ``address`` listens, or None unless it is on this host.
+
+    A member may register any address, such as that of a database on this machine. So an address counts
+    only if that member has answered the handshake there.
+
+    Args:
+        address: The address that a client asks for.
+        coordinator: The cluster's membership.
+        pool: This peer's connections.
+        cluster: This peer's configuration.
+    """
+    own, members = coordinator.members.own_info, coordinator.members.current.values()
+    host, _, port = address.rpartition(":")
+    claimants = {member.id for member in members if member.address == address}
+    if own is None or not claimants or not (host == own.host or is_loopback(host)):
+        return None
+    # The advertised host may be a NAT's, which forwards only the driver's port.
+    bound = join_address(_LOOPBACK_OF_WILDCARD.get(cluster.host, cluster.host), int(port))
+    for candidate in dict.fromkeys((bound, address)):
+        with contextlib.suppress(ParamserverError):
+            remote = (await pool.connection(candidate, cluster.timeout)).remote
+            if PeerId(remote.name, remote.incarnation) in claimants:
+                return candidate
+    return None
