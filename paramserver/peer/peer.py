@@ -205,7 +205,7 @@ class Peer:
         self.store = SliceStore(RowMemory(me.name, self._shard_memory))
         monitor = LinkMonitor(clock, config.cluster.failure_timeout)
         self._applier: Applier | None = None
-        self._shard: Shard | None = None
+        self.shard: Shard | None = None
         self._replicator: Replicator | None = None
         self._checkpoints: CheckpointService | None = None
         self._reducer = Reducer(me, memory=self._shard_memory, wait=LONG_POLL_FRACTION * timeout)
@@ -213,8 +213,8 @@ class Peer:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
             self._applier = Applier(open_optimizer_device)
-            self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
-            self.requests.add(self._shard.handlers)
+            self.shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
+            self.requests.add(self.shard.handlers)
             self.requests.add(collect_handlers(self._reducer))
             self._replicator = Replicator(
                 me,
@@ -498,7 +498,7 @@ class Peer:
             driver=not self._candidate and not self.roles,
             task=scope.task,
             run=scope.run,
-            memory=self._shard_memory if self._shard is not None else None,
+            memory=self._shard_memory if self.shard is not None else None,
             storage=self.storage.identity if self.storage and self._checkpoints else None,
             placement_group=self.config.cluster.placement_group,
         )
@@ -519,8 +519,8 @@ class Peer:
             self._apply_map(group, cluster_map)
 
     def _apply_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
-        if self._shard is not None and self._replicator is not None:
-            self._shard.apply_map(cluster_map)
+        if self.shard is not None and self._replicator is not None:
+            self.shard.apply_map(cluster_map)
             self._reducer.apply_map(cluster_map)
             self._replicator.apply_map(cluster_map)
         for member in removed_members(self.view.map, cluster_map):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -71,7 +72,7 @@ class _NoWork(Work):
 class Applier:
     """Executes a shard's work, in submission order within each table; see `Work.may_overtake`.
 
-    One thread owns the device and runs the jobs. A small job runs inline on the event loop if its
+    One thread opens the device and runs the jobs. A small job runs inline on the event loop if its
     table has no other work in progress. A device error ends `run`, and with it the peer.
 
     Args:
@@ -85,6 +86,7 @@ class Applier:
     def __init__(self, open_device: Callable[[], OptimizerBackend]) -> None:
         self._open_device = open_device
         self._device: OptimizerBackend | None = None
+        self._device_lock = threading.Lock()  # see `job_runner`
         self._codec_runner = REFERENCE
         self._numpy = open_optimizer_device("numpy")
         self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # device runners, LRU order
@@ -167,7 +169,7 @@ class Applier:
 
     async def run_replay(self, table: ShardTable, replay: Callable[[Runners, CodecRunner], T]) -> T:
         """Call ``replay`` with a table's optimizers on the applier's thread, between two jobs."""
-        return await self.run_codec(partial(replay, await self._prepare(table)))
+        return await self.run_codec(partial(self._on_device, replay, await self._prepare(table)))
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
         """Decode a push on the applier's thread, after the table's earlier work has finished.
@@ -192,6 +194,24 @@ class Applier:
             return None
         return self._inline_runners.get(table.optimizer)
 
+    def job_runner(self, table: ShardTable) -> Callable[[Job], None] | None:
+        """Return a function with which another thread can run a table's optimizers on its own arrays.
+
+        That thread takes turns with the applier's in using the device. The result is None if the
+        optimizers are not compiled yet.
+        """
+        if any(optimizer not in self._optimizers for optimizer in table.optimizers):
+            return None
+        runners = {optimizer: self._optimizers[optimizer] for optimizer in table.optimizers}
+        return lambda job: self._on_device(job.run, runners)
+
+    def _on_device(self, function: Callable[..., T], *arguments: object) -> T:
+        """Call a function that uses the device or its runners, which are not thread-safe."""
+        with self._device_lock:
+            if self._device is None:
+                raise ConnectionLost("this shard is shutting down")
+            return function(*arguments)
+
     async def run(self) -> None:
         """Execute queued work until cancelled."""
         try:
@@ -204,8 +224,10 @@ class Applier:
                 if not queued.done.done():
                     queued.done.set_exception(ConnectionLost("this shard is shutting down"))
                     queued.done.exception()  # mark as retrieved: it may have no waiter
-            if self._device is not None:
-                self._device.close()
+            with self._device_lock:
+                device, self._device = self._device, None
+            if device is not None:
+                device.close()
 
     async def _run_next(self) -> None:
         """Run the oldest queued work, or wait for more. Tables that wait for memory are skipped."""
@@ -252,7 +274,7 @@ class Applier:
         assert job is not None
         try:
             runners = await self._prepare(queued.work.table)
-            await loop.run_in_executor(self._thread, job.run, runners)
+            await loop.run_in_executor(self._thread, self._on_device, job.run, runners)
         except DeviceError:
             raise
         except Exception as error:
@@ -266,7 +288,9 @@ class Applier:
         for optimizer in table.optimizers:
             runner = self._optimizers.pop(optimizer, None)
             if runner is None:
-                runner, inline = await loop.run_in_executor(self._thread, self._build, optimizer)
+                runner, inline = await loop.run_in_executor(
+                    self._thread, self._on_device, self._build, optimizer
+                )
                 if inline is not None:
                     self._inline_runners[optimizer] = inline
             self._optimizers[optimizer] = runner  # most recently used last

@@ -264,7 +264,14 @@ class PinAtWork(PinWork):
         updates: int,
     ) -> None:
         super().__init__(table, slices, on_change)
-        self._target = updates
+        self._target = self._awaited = updates
+        table.awaited_updates.append(updates)
+
+    def stop(self) -> None:
+        """Stop waiting for the update count. The versions that are pinned stay pinned."""
+        if not self._stopped:
+            self.table.awaited_updates.remove(self._awaited)
+        super().stop()
 
     def finish(self, job: Job) -> None:
         """Pin the slices that have reached the count, and subscribe to the updates of the others."""

@@ -17,6 +17,7 @@ from paramserver.errors import (
     NonFinite,
     NotReady,
     NotStaged,
+    OutOfMemory,
     ParamserverError,
     WrongAttempt,
 )
@@ -36,6 +37,7 @@ from paramserver.shard.compression import service as compressed
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, Staging
+from paramserver.shard.dense.transaction import StepTransaction, is_alone_at
 from paramserver.shard.holds import StepHolds
 from paramserver.shard.messages import (
     Evict,
@@ -163,6 +165,26 @@ class Shard:
                 for name, entry in cluster_map.tables.items()
             )
         self._applier.published.notify()
+
+    def begin_steps(
+        self, name: str, attempt: int, worker: PeerId, step: int, previous: StepTransaction | None
+    ) -> StepTransaction | None:
+        """Let a ``worker`` of this peer apply the steps of a dense BSP table itself, from ``step`` on.
+
+        Returns:
+            The transaction, which continues ``previous`` if it can. None if the worker must push the
+            step, for example because the table has a replica on another shard.
+        """
+        table = self._store.tables.get(name)
+        if table is None or table.attempt != attempt or not is_alone_at(table, worker, step):
+            return None
+        if (run_job := self._applier.job_runner(table)) is None:
+            return None
+        notify = partial(self._applier.published.notify, name)
+        try:
+            return StepTransaction(table, worker, run_job, notify, previous)
+        except OutOfMemory:
+            return None
 
     def _table(self, request: AnyRequest, name: str) -> ShardTable:
         """Return the table ``name`` that a request addresses.

@@ -287,6 +287,15 @@ class Slice(SliceState):
         for subscriber in self.on_publish:
             subscriber(self)
 
+    def skip_to(self, arrays: Sequence[Floats], n: int, step: int, *, bounded: bool) -> None:
+        """Publish the result of several BSP steps on a slice without backups; see `install`."""
+        self.install(arrays, n, step)
+        # Retained steps are identified by their age, so there must be no gap before the current one.
+        self.previous, self.squares = [], ()
+        self.committed, self.bounded = self.current, bounded
+        for subscriber in self.on_publish:
+            subscriber(self)
+
     def trim_rows(self, unacknowledged: int) -> None:
         """Free the undo and redo logs of row updates that no reader or successor can need any more."""
         if self.rows is not None and self.committed is not None:

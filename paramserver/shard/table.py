@@ -42,6 +42,9 @@ class TableReplication(Protocol):
     def replays_steps(self, slice_: Slice) -> bool:
         """Return True if a slice's successor may be sent a step's gradient instead of its result."""
 
+    def has_successor(self, slices: Iterable[Slice]) -> bool:
+        """Return True if a slice has a backup or a joining replica; raise `Moved` if one was lost."""
+
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
         """Return a predicate that is True once the slices' current changes are committed.
 
@@ -112,6 +115,8 @@ class ShardTable:
         """Why the last attempt to read slices from the storage failed."""
         self.restored_rows = 0
         """The number of rows read from the storage, which shows progress within a large slice."""
+        self.awaited_updates: list[int] = []
+        """The update counts at which checkpoints in progress are going to pin the slices."""
         self.update_limit: int | None = None
         """During a shutdown, the number of updates after which a slice accepts no more pushes."""
 

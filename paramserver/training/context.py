@@ -18,6 +18,7 @@ from paramserver.config import PeerConfig, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool, Handler
 from paramserver.scheduler import SchedulerHost
+from paramserver.shard import Shard
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +65,10 @@ class PeerContext(Protocol):
     @property
     def maps(self) -> LocalMap:
         """The source of cluster maps."""
+
+    @property
+    def shard(self) -> Shard | None:
+        """The peer's shard, or None if it stores no slices."""
 
     @property
     def runs(self) -> SchedulerHost:

@@ -151,7 +151,8 @@ class Compute(Protocol):
     Every method blocks, and all are called from one thread. Examples are addressed by their position
     in the epoch's shuffled order, which must depend only on the run's seed and the epoch. ``weights``
     and ``out`` are float32 arrays of shape [table size]; ``weights=None`` means "unchanged since the
-    previous call", which saves an upload to the device.
+    previous call", which saves an upload to the device. If an array is passed again, its values may
+    have changed. No method may modify ``weights``.
     """
 
     def release_buffers(self) -> None:

@@ -32,7 +32,7 @@ from paramserver.scheduler.messages import (
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.bsp import BspTrainer
+from paramserver.training.worker.bsp.trainer import BspTrainer
 from paramserver.training.worker.reporter import Reporter
 from tests.harness.virtual_time import VirtualLoop, virtual_loop
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import pytest
 
 from tests.harness.simulation.runner import simulate
-from tests.harness.simulation.scenario import generate_scenario
+from tests.harness.simulation.scenario import LONE_EVERY, generate_scenario
 from tests.harness.simulation.slow_network import generate_slow_network
 
 SEEDS_PER_TEST = 5
@@ -26,6 +26,12 @@ REPLAY_PATHS = {
     "mismatched steps",
     "pulls from a backup",
     "failed pulls from a backup",
+}
+BURST_PATHS = {
+    "bursts of several steps",
+    "discarded bursts",
+    "bursts ended by a checkpoint",
+    "bursts after a second shard has left",
 }
 COMPRESSED_REPLAY_PATHS = {"steps replicated as pushes", "pushes handed to a backup"}
 
@@ -87,6 +93,17 @@ def test_seeds_with_several_hosts_reach_the_rare_paths(slow_network: bool, paths
         scenario = generate(seed)
         if paths and scenario.hosts and scenario.spec.table.has_dense_steps:
             result = simulate(seed, slow_network=slow_network)
+            assert result.failure is None, seed
+            paths = {path for path in paths if not result.events.get(path)}
+    assert not paths
+
+
+@pytest.mark.system
+def test_seeds_with_a_lone_peer_reach_the_rare_paths() -> None:
+    paths = BURST_PATHS
+    for seed in range(LONE_EVERY - 1, 400, LONE_EVERY):
+        if paths:
+            result = simulate(seed)
             assert result.failure is None, seed
             paths = {path for path in paths if not result.events.get(path)}
     assert not paths

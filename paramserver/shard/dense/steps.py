@@ -21,7 +21,8 @@ from paramserver.config import Rows, global_norm, is_subtree
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
 from paramserver.shard.dense.payloads import Payload, payloads_of
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
-from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
+from paramserver.shard.dense.update_ops import clipping_ops
+from paramserver.shard.jobs import Job, Op
 from paramserver.shard.messages import PushSums
 from paramserver.shard.replication.messages import EncodedSum
 from paramserver.shard.rows.update import missing_bytes
@@ -282,22 +283,12 @@ class StepWork(Work):
         # All allocations succeeded, so nothing below can fail.
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
         for slice_ in first_pass if optimizer.clips else ():
-            ops += self._clipping_ops(slice_)
+            total, ranges = slice_.sums.borrow_total(self._inputs), table.trainable_ranges(slice_)
+            squares = self._measuring.get(slice_, [])
+            ops += clipping_ops(table, total, ranges, slice_.sums.divisor, squares)
         totals = [slice_.sums.take_total() for slice_ in closing]
         self._inputs += totals
         return Job([*ops, *(op for payload in self._payloads for op in payload.plan(totals))])
-
-    def _clipping_ops(self, slice_: Slice) -> list[Op]:
-        """Return the operations that clip a step's summed gradient by value and sum its squares."""
-        optimizer, total = self.table.spec.optimizer, slice_.sums.borrow_total(self._inputs)
-        ops: list[Op] = []
-        for start, stop in self.table.trainable_ranges(slice_):
-            if optimizer.clip_value is not None:
-                limit = optimizer.clip_value * slice_.sums.divisor
-                ops.append(Clamp(total[start:stop], limit))
-            if optimizer.clip_norm is not None:
-                ops.append(SumSquares(total[start:stop], self._measuring[slice_]))
-        return ops
 
     def release(self) -> None:
         """Free the partial gradient sums that this work has used as inputs."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from paramserver.base import Doubles, Floats
 from paramserver.errors import OutOfMemory
-from paramserver.shard.jobs import CheckBounded, Copy, Op, SlowCall, Updates
+from paramserver.shard.jobs import CheckBounded, Clamp, Copy, Op, SlowCall, SumSquares, Updates
 from paramserver.shard.rows.update import RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
@@ -108,6 +108,27 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         ops.append(Updates(SUBTRACT, measured, subtracted))
     if updated or zeroed:
         ops.append(Updates(table.optimizer, measured, updated, zeroed))
+    return ops
+
+
+def clipping_ops(
+    table: ShardTable,
+    total: Floats,
+    ranges: Iterable[tuple[int, int]],
+    divisor: float,
+    squares: list[float],
+) -> list[Op]:
+    """Return the operations that clip ``ranges`` of a step's summed gradient by value.
+
+    The limit applies to ``total / divisor``. If the table clips by norm, the operations also append
+    each range's sum of squares to ``squares``.
+    """
+    optimizer, ops = table.spec.optimizer, list[Op]()
+    for start, stop in ranges:
+        if optimizer.clip_value is not None:
+            ops.append(Clamp(total[start:stop], optimizer.clip_value * divisor))
+        if optimizer.clip_norm is not None:
+            ops.append(SumSquares(total[start:stop], squares))
     return ops
 
 

@@ -140,6 +140,10 @@ class ReplicatedTable:
         local = self.slices.get(slice_.index)
         return local is not None and self.replays_on(local.replica.position.successor)
 
+    def has_successor(self, slices: Iterable[Slice]) -> bool:
+        """Return True if a slice has a backup or a joining replica; raise `Moved` if one was lost."""
+        return any(self._primary(s).replica.position.successor is not None for s in slices)
+
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
         """Return a predicate that is True once the slices' current changes are committed."""
         targets = [(slice_, self._primary(slice_).replica.last_index) for slice_ in slices]

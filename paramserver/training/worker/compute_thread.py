@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
 from functools import partial
@@ -74,6 +74,12 @@ def with_valid_weight(result: StepResult, what: str) -> StepResult:
     return replace(result, weight=weight)
 
 
+def _measured(result: StepResult, update: Floats) -> StepResult:
+    """Return ``result`` with the norm of ``update``, and as not finite if that has NaN or infinity."""
+    norm = euclidean_norm(update)
+    return replace(result, finite=not math.isnan(norm), norm=norm)
+
+
 class ComputeThread:
     """Runs a worker's numerical work on its compute thread, and validates the results.
 
@@ -115,10 +121,9 @@ class ComputeThread:
         self._has_reader = False
         self._ahead: tuple[Examples, asyncio.Future[RowCall]] | None = None
 
-    async def run(self, function: Callable[..., T], *arguments: object) -> T:
+    def run(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
         """Run blocking numerical work on the compute thread."""
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._executor, function, *arguments)
+        return asyncio.get_running_loop().run_in_executor(self._executor, function, *arguments)
 
     async def pull_rows(self, examples: Examples) -> RowCall | None:
         """Pull the rows that examples are known to need, for `train` or `evaluate`.
@@ -233,6 +238,14 @@ class ComputeThread:
             result = await self.run(gradient)
         return result if info.discarded else self._checked(result, info), rows
 
+    def gradient(
+        self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
+    ) -> StepResult:
+        """Do what `train` and `verified` do for a dense gradient, from the compute thread itself."""
+        result = self.compute.gradient(weights, epoch, span.start, span.stop, out, info)
+        result = self._checked(result, info)
+        return result if self._checks_finite or not result.finite else _measured(result, out)
+
     async def train_locally(
         self,
         weights: Floats | None,
@@ -274,8 +287,7 @@ class ComputeThread:
         """
         if self._checks_finite or not result.finite:
             return result
-        norm = await self.run(euclidean_norm, update)
-        return replace(result, finite=not math.isnan(norm), norm=norm)
+        return await self.run(_measured, result, update)
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""

@@ -21,9 +21,10 @@ from paramserver.scheduler.messages import (
     StepPlan,
     TrainRange,
 )
+from paramserver.shard import Shard
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
-from paramserver.training.worker.bsp import BspTrainer
+from paramserver.training.worker.bsp.trainer import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread, Examples, with_valid_weight
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
@@ -48,6 +49,7 @@ class RunWorker:
         compute: Does the numerical work.
         executor: The single thread on which ``compute`` is called.
         blobs: Downloads the data that ``compute`` may be waiting for.
+        shard: The shard of the worker's own peer, if it has one.
     """
 
     spec: RunSpec
@@ -56,6 +58,7 @@ class RunWorker:
     compute: Compute
     executor: Executor
     blobs: BlobClient
+    shard: Shard | None
 
     def __post_init__(self) -> None:
         spec, reporter, table, compute = self.spec, self.reporter, self.table, self.compute
@@ -68,7 +71,7 @@ class RunWorker:
             table, spec.table, spec.timeout, wait_for_permit, self._stopwatch
         )
         shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
-        self._bsp = BspTrainer(*shared)
+        self._bsp = BspTrainer(*shared, self.shard)
         self._ranges = RangeTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
         runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
         table.use_compression(runner)

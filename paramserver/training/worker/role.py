@@ -274,7 +274,7 @@ class WorkerRole:
                 table = WorkerTable(run_router(peer, spec), me, reporter.host)
                 try:
                     status = await self._train(
-                        RunWorker(spec, reporter, table, compute, self._thread, blobs)
+                        RunWorker(spec, reporter, table, compute, self._thread, blobs, peer.shard)
                     )
                     log.debug("run %s is over: %s", spec.name, status)
                     past.over = status != "left"

@@ -52,6 +52,10 @@ class SpeedMeter:
     """
 
     def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all measurements."""
         self._example, self._transfer, self._step = _Samples(), _Samples(), _Samples()
         self._changed = self.is_warm = self._is_remote = False
         self._samples, self._first_start = 0, 0.0
@@ -71,12 +75,26 @@ class SpeedMeter:
         assert self._computing is not None
         (started, examples, _), self._computing = self._computing, None
         if examples and (typical or not self._samples):
-            self._example.add((now - started) / examples, now)
-            self._first_start = self._first_start if self._samples else started
-            self._changed, self._samples = True, self._samples + 1
-            warmup = MIN_WARMUP_SECONDS if self._samples >= MIN_SAMPLES else MAX_WARMUP_SECONDS
-            self.is_warm = now - self._first_start >= warmup or self._samples >= MAX_SAMPLES
+            self._record_speed((now - started) / examples, 1, started, now)
         return now - started
+
+    def end_burst(self, steps: int, examples: int, compute: float, now: float) -> None:
+        """Record the end of a burst of ``steps``, which was started like one microbatch.
+
+        The gradients of its ``examples`` have taken ``compute`` seconds.
+        """
+        assert self._computing is not None
+        (started, _, _), self._computing = self._computing, None
+        if steps and examples:
+            self._record_speed(compute / examples, steps, started, now)
+            self.record_step((now - started) / steps, now)
+
+    def _record_speed(self, per_example: float, samples: int, started: float, now: float) -> None:
+        self._example.add(per_example, now)
+        self._first_start = self._first_start if self._samples else started
+        self._changed, self._samples = True, self._samples + samples
+        warmup = MIN_WARMUP_SECONDS if self._samples >= MIN_SAMPLES else MAX_WARMUP_SECONDS
+        self.is_warm = now - self._first_start >= warmup or self._samples >= MAX_SAMPLES
 
     def record_transfer(self, seconds: float, now: float, *, remote: bool = False) -> None:
         """Record the network time of one table-sized array; ``remote`` if it crossed hosts."""
@@ -86,6 +104,11 @@ class SpeedMeter:
     def record_step(self, seconds: float, now: float) -> None:
         """Record the duration of a whole step, including the wait for other workers."""
         self._step.add(seconds, now)
+
+    @property
+    def step(self) -> float:
+        """The estimated duration of a whole step; 0 until one has been measured."""
+        return self._step.median
 
     @property
     def transfer(self) -> float:
@@ -113,5 +136,5 @@ class SpeedMeter:
     def pop_speed(self) -> Speed | None:
         """Return the estimate if a microbatch has ended since the last call, else None."""
         changed, self._changed = self._changed, False
-        speed = Speed(self._example.median, self.transfer, self._step.median, self.is_warm)
+        speed = Speed(self._example.median, self.transfer, self.step, self.is_warm)
         return speed if changed else None

@@ -84,6 +84,7 @@ class Arithmetic:
         self._sum = np.empty(0, np.float32)
         self._next: tuple[object, ...] = ()  # the microbatch that may be added to `_sum`
         self._spec = spec
+        self._callback = -1  # the callback of the loop in which the last gradient was computed
         self._cache = cache
         self._weights = np.empty(0, np.float32)
         self._blocked: dict[Overlap, Blocking] = {}
@@ -113,6 +114,7 @@ class Arithmetic:
             self._cache.require(start)
         mark = partial(self._mark, epoch, start, stop, info)
         if overlap is None:
+            self._pace_burst(info)
             if weights is not None:
                 self._weights = weights.copy()
             return mark(out)
@@ -123,6 +125,16 @@ class Arithmetic:
             return cast(StepResult, end.value)
         self._blocked[overlap] = call
         raise WouldBlock(future)
+
+    def _pace_burst(self, info: MicrobatchInfo) -> None:
+        """Let each further step of a burst take time, so that faults can strike between them."""
+        loop = cast(SimulatedLoop, asyncio.get_running_loop())
+        previous, self._callback = self._callback, loop.callbacks
+        if previous == loop.callbacks and info.assigned and not info.microbatch:
+            process, pause = loop.running(), loop.create_future()
+            seconds = info.microbatches * loop.random.uniform(process.min_work, process.work)
+            loop.call_later(seconds, pause.set_result, None)
+            raise WouldBlock(pause)
 
     def _overlapped(
         self,

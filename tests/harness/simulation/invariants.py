@@ -21,6 +21,7 @@ from paramserver.shard.replication.messages import ReplicateSlices
 from paramserver.shard.table import ShardTable
 from tests.harness.simulation import rows
 from tests.harness.simulation.arithmetic import counts, row_history
+from tests.harness.simulation.bursts import BURST_ENDS
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.training import RunOutcome
@@ -163,6 +164,8 @@ class InvariantChecker:
             if slice_.committed is not None and slice_.step > slice_.committed.step + 1:
                 self._violations.append(f"{slice_} is two steps ahead of its backups")
             oldest = slice_.step - len(slice_.previous)
+            if (table.name, oldest) in BURST_ENDS:
+                continue  # no replica of any slice is at an earlier step
             if table.attempt == 1 and oldest > max(self._pushed_step - 1, 0):
                 self._violations.append(f"{slice_} has no weights before step {oldest}")
 

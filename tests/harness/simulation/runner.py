@@ -20,6 +20,7 @@ from unittest import mock
 from paramserver.base.wording import suppress_echo
 from paramserver.scheduler.run_document import RunDocument
 from tests.harness.simulation.arithmetic import counts
+from tests.harness.simulation.bursts import checked_bursts
 from tests.harness.simulation.clocks import jumping_clocks
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
@@ -156,6 +157,7 @@ def simulate_scenario(
         small_limits(getattr(scenario, "limits", ())),
         jumping_clocks(loop, seed),
         checked_takeovers(loop.violations.append),
+        checked_bursts(loop.violations.append, events),
         ExitStack() as observers,
     ):
         if slow_network and isinstance(scenario, Scenario):

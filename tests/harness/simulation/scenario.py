@@ -57,6 +57,8 @@ SHARED_EVERY = 5
 """In one of this many seeds, several runs share the cluster."""
 RESTORE_EVERY = 17
 """In one of this many seeds, unless it resizes or shares its cluster, the run loses a last replica."""
+LONE_EVERY = 19
+"""In one of this many seeds, a peer trains alone in bursts, and a second one joins it for a while."""
 ROWS_RATE = 0.2
 """Fraction of the runs that get sparse tables, unless they have a solver or local steps."""
 SMALL_LIMITS_RATE = 0.4
@@ -204,6 +206,8 @@ class Scenario:
 def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
     """Generate the scenario of a seed; with ``rows``, its run always has sparse tables."""
     rng = Random(seed)
+    if seed % LONE_EVERY == LONE_EVERY - 1 and not rows:
+        return _draw_lone_peer(rng)
     scenario = generate_dense(rng, seed, plain=rows)
     if seed % RESTORE_EVERY == RESTORE_EVERY - 1 and not (scenario.resizes or scenario.neighbors):
         scenario = _with_lost_slices(rng, scenario)
@@ -490,6 +494,35 @@ def _draw_scenario(rng: Random) -> Scenario:
         rng.choice((0.2, 1.0)),
         tuple(sorted(faults, key=lambda fault: fault.at)),
         rng.choice((1, 2, 2, 3)),
+    )
+
+
+def _draw_lone_peer(rng: Random) -> Scenario:
+    """Draw a BSP run with short steps on one peer. A second peer joins, and is drained or crashes."""
+    scenario, second = _draw_scenario(rng), rng.choice(((True, True), (True, False), (False, True)))
+    microbatches, joins_at = rng.choice((1, 2, 3, 5)), rng.uniform(1.0, 2.0)
+    table = scenario.spec.table.model_copy(
+        update={"consistency": "bsp", "microbatches": microbatches}
+    )
+    changes = {
+        "table": table,
+        "elastic_microbatches": microbatches == 1,
+        "epochs": 160 * scenario.spec.batch_size // scenario.spec.examples,
+        "validation_examples": rng.choice((0, 16)),
+        "min_workers": 1,
+        "min_shards": 1,
+    }
+    leaves_at, drains = joins_at + rng.uniform(0.3, 2.0), second[0] and rng.random() < 0.5
+    crash = Fault("crash", leaves_at, 3.0, rng.choice(("peer-0", "peer-1", "peer-1")), "host")
+    return replace(
+        scenario,
+        members=((True, True), second),
+        spec=_with_state(rng, scenario.spec.model_copy(update=changes)),
+        work=0.08 / microbatches,
+        faults=() if drains else (crash,),
+        joins=((joins_at, "peer-1"),),
+        drains=((leaves_at, "peer-1"),) if drains else (),
+        hosts=draw_hosts(rng, 2),
     )
 
 

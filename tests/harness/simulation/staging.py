@@ -18,7 +18,7 @@ from paramserver.shard.messages import PushSums
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver.training.task import StepResult
-from paramserver.training.worker.bsp import BspTrainer
+from paramserver.training.worker.bsp.gradients import StepGradients
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.table import WorkerTable
 
@@ -42,7 +42,7 @@ class StagingChecker:
     def installed(self) -> Iterator[None]:
         """Observe all pushes and staged sums, also those for a worker's own peer."""
         push, put, take, events = WorkerTable.push_sums, Staging.put, Staging.take, self._events
-        finish, drop = BspTrainer._finish_ahead, BspTrainer._drop_ahead
+        finish, drop = StepGradients._finish_ahead, StepGradients.drop_ahead
         check_finite = ComputeThread.check_finite
 
         async def on_push(table: WorkerTable, sums: list[PartialSum], **more: Any) -> StepOutcome:
@@ -68,13 +68,13 @@ class StagingChecker:
             events["missing staged sums"] += (body := take(staging, *arguments)) is None
             return body
 
-        async def on_finish(trainer: BspTrainer, ahead: Any) -> Any:
+        async def on_finish(gradients: StepGradients, ahead: Any) -> Any:
             events["microbatches started ahead"] += 1
-            return await finish(trainer, ahead)
+            return await finish(gradients, ahead)
 
-        def on_drop(trainer: BspTrainer) -> None:
-            events["abandoned microbatches"] += trainer._ahead is not None
-            drop(trainer)
+        def on_drop(gradients: StepGradients) -> None:
+            events["abandoned microbatches"] += gradients._ahead is not None
+            drop(gradients)
 
         def on_check(thread: ComputeThread, result: StepResult, what: str) -> bool:
             events["overlapped gradients with NaN"] += thread.overlaps and not result.finite
@@ -84,7 +84,7 @@ class StagingChecker:
             mock.patch.object(WorkerTable, "push_sums", on_push),
             mock.patch("paramserver.shard.service.accept_sums", on_accept),
             mock.patch.multiple(Staging, put=on_put, take=on_take),
-            mock.patch.multiple(BspTrainer, _finish_ahead=on_finish, _drop_ahead=on_drop),
+            mock.patch.multiple(StepGradients, _finish_ahead=on_finish, drop_ahead=on_drop),
             mock.patch.object(ComputeThread, "check_finite", on_check),
         ):
             yield

@@ -24,7 +24,7 @@ from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.bsp import BspTrainer
+from paramserver.training.worker.bsp.gradients import StepGradients
 from paramserver.training.worker.table import RemotePush, WorkerTable
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_reference, until
 from tests.harness.computes import StartTogether
@@ -62,7 +62,7 @@ def used(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     count(Staging, "put", "staged")
     count(Staging, "take", "taken")
-    count(BspTrainer, "_adopt_ahead", "started ahead")
+    count(StepGradients, "_adopt_ahead", "started ahead")
     count(RemotePush, "_pull", "asked a backup")
     return counts
 

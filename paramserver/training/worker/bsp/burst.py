@@ -1,0 +1,179 @@
+"""Bursts: many BSP steps in one call of the compute thread, on a peer that trains alone.
+
+If a worker computes every microbatch, and its own peer holds the only replica of the whole table,
+nobody needs the weights between two steps. The worker then applies each step itself, in a
+`StepTransaction` of its shard, and commits them together. A burst changes only the schedule: the
+gradients, their sums and the updates are those of pushed steps, bit for bit.
+
+The event loop stays free during a burst, so the peer reports and serves requests as always.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from paramserver.base import Floats, Span, aligned, precise_clock
+from paramserver.client import PartialSum
+from paramserver.scheduler.messages import MicrobatchDone
+from paramserver.shard import Shard, StepTransaction
+from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training.worker.bsp.gradients import GradientNotFinite, metrics_of
+from paramserver.training.worker.bsp.machine import Share, StepMachine
+from paramserver.training.worker.bsp.summation import Leaf, Summation, leaves_of
+from paramserver.training.worker.speed import SpeedMeter
+from paramserver.training.worker.trainer import Trainer
+
+BURST_SECONDS = 0.15
+"""A burst begins no step after this time. It is below the report interval, so each report has news."""
+MAX_STEP_SECONDS = 1.0
+"""Longer steps are pushed. They would gain nothing, and the scheduler follows their microbatches."""
+MAX_BURST_SIZE = 1 << 24
+"""The largest table, in elements, for which bursts are worth a second copy with its optimizer state."""
+
+
+@dataclass(slots=True)
+class Burst:
+    """One burst. The compute thread fills in its results.
+
+    Attributes:
+        transaction: Applies the steps.
+        shares: The steps that the burst may take.
+        started: The time at which it began, in seconds.
+        metrics: The metrics of the microbatches.
+        examples: The number of examples in the applied steps.
+        update_seconds: The time spent in the optimizer.
+        not_finite: The result that has ended the burst, and the name of its microbatch.
+    """
+
+    transaction: StepTransaction
+    shares: Sequence[Share]
+    started: float
+    metrics: list[MicrobatchDone] = field(default_factory=list)
+    examples: int = 0
+    update_seconds: float = 0.0
+    not_finite: tuple[StepResult, str] | None = None
+
+
+class Bursts:
+    """Takes a worker's steps in bursts whenever its peer trains alone.
+
+    Args:
+        trainer: Has the worker's components.
+        machine: Knows the current step and the plan.
+        meter: Measures the steps.
+        shard: The shard of the worker's own peer, if it has one.
+    """
+
+    def __init__(
+        self, trainer: Trainer, machine: StepMachine, meter: SpeedMeter, shard: Shard | None
+    ) -> None:
+        spec, table = trainer.spec, trainer.spec.table
+        is_plain = spec.mode == "gradient" and table.has_dense_steps and table.compression is None
+        self._shard = shard if is_plain and table.size <= MAX_BURST_SIZE else None
+        self._spec, self._table_name, self._reporter = spec, spec.table_name, trainer.reporter
+        self._prefetcher, self._thread = trainer.prefetcher, trainer.thread
+        self._machine, self._meter, self._now = machine, meter, precise_clock()
+        self._previous: StepTransaction | None = None
+        self._last_discarded = -1  # the step at which a burst has last been discarded
+        self._free_buffers: list[Floats] = []
+
+    @cached_property
+    def _weights(self) -> Floats:
+        # Only the compute thread touches this array and the buffers, because a burst goes on after its
+        # task was cancelled. All bursts use the same arrays, so that a device maps them only once.
+        return aligned(self._spec.table.size)
+
+    def begin(self) -> Burst | None:
+        """Return a burst that starts with the current step, or None if that step must be pushed."""
+        step, previous, self._previous = self._machine.step, self._previous, None
+        if self._shard is None or step <= self._last_discarded:
+            return None
+        shares = self._machine.lone_shares()
+        if not shares or not 0 < self._meter.step < MAX_STEP_SECONDS:
+            return None
+        transaction = self._shard.begin_steps(
+            self._table_name, self._spec.attempt, self._reporter.me, step, previous
+        )
+        return None if transaction is None else Burst(transaction, shares, self._now())
+
+    async def take(self, burst: Burst) -> None:
+        """Compute and commit a burst. If a gradient fails, the steps before it are still committed.
+
+        Raises:
+            GradientNotFinite: A microbatch's result is not finite.
+            NonFinite: A sum has overflowed.
+        """
+        self._prefetcher.upload_again()
+        self._meter.start_microbatch(burst.shares[0].window.stride, 0, burst.started)
+        try:
+            await self._thread.run(self._compute, burst)
+        except Exception:
+            self._commit(burst)
+            raise
+        if self._commit(burst) and burst.not_finite is not None:
+            self._thread.check_finite(*burst.not_finite)
+            raise GradientNotFinite
+
+    def _commit(self, burst: Burst) -> bool:
+        """Commit and report a burst's steps; return False if the shard has refused them."""
+        transaction, pending, now = burst.transaction, self._reporter.pending, self._now()
+        compute = now - burst.started - burst.update_seconds
+        pending.record_time(compute=compute, waiting=burst.update_seconds)
+        self._meter.end_burst(transaction.step - self._machine.step, burst.examples, compute, now)
+        if not transaction.commit():
+            # Pushes repeat these steps. If an update has failed, the shard then reports its error.
+            self._last_discarded = transaction.step
+            return False
+        self._previous = transaction
+        self._machine.record_committed(transaction.step)
+        pending.microbatches += burst.metrics
+        return True
+
+    # On the compute thread
+
+    def _compute(self, burst: Burst) -> None:
+        """Take steps until the burst's time is up, or somebody needs the table as it is."""
+        transaction, deadline = burst.transaction, burst.started + BURST_SECONDS
+        with transaction.working_in(self._weights):
+            for step, share, leaves in self._steps(burst):
+                if (total := self._sum(burst, step, share, leaves)) is None:
+                    return
+                computed, rate = self._now(), share.window.learning_rate
+                goes_on = transaction.apply(
+                    total.values, total.examples, total.weight, total.norm, rate
+                )
+                self._free_buffers.append(total.values)
+                now = self._now()
+                burst.examples += total.examples
+                burst.update_seconds += now - computed
+                if not goes_on or now >= deadline:
+                    return
+
+    def _steps(self, burst: Burst) -> Iterator[tuple[int, Share, Sequence[Leaf]]]:
+        """Yield each remaining step of a burst, with its share and its microbatches."""
+        for share in burst.shares:
+            leaves = leaves_of(Span(0, share.window.microbatches), self._thread.max_subtree)
+            for step in range(burst.transaction.step, share.end):
+                yield step, share, leaves
+
+    def _sum(
+        self, burst: Burst, step: int, share: Share, leaves: Sequence[Leaf]
+    ) -> PartialSum | None:
+        """Return the gradient of a whole step, or None if a microbatch's result is not finite."""
+        (window, ranges, _), free = share, self._free_buffers
+        summation, examples = Summation(self._table_name, step), len(window.minibatch(step))
+        for index, leaf in enumerate(leaves):
+            info = MicrobatchInfo(
+                step, index, len(leaves), examples, False, ranges, None, leaf.on_device
+            )
+            out = free.pop() if free else aligned(self._weights.size)
+            weights, span = None if index else self._weights, window.microbatch(step, index)
+            result = self._thread.gradient(weights, window.epoch, span, out, info)
+            if not result.finite:
+                burst.not_finite = result, leaf.describe(step)
+                return None
+            burst.metrics.append(metrics_of(info, result))
+            free += summation.add(leaf, result, out)
+        return summation.stack[0]
