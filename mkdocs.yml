@@ -42,6 +42,7 @@ nav:
       - how-to/keras.md
       - how-to/from-deeplearning4j.md
   - Several machines:
+      - how-to/ssh.md
       - how-to/cluster-managers.md
       - how-to/ray.md
       - how-to/spark.md

@@ -100,6 +100,24 @@ def gpu_counts() -> dict[str, int]:
     }
 
 
+def find_gpus() -> tuple[str, list[str] | None]:
+    """Return the variable that selects this machine's GPUs, and their names in it; None if unknown.
+
+    The operating system is asked for the GPUs, because the driver imports no framework.
+    """
+    gpus = gpu_counts()
+    counts = {
+        "HIP_VISIBLE_DEVICES": gpus["amd"],  # ROCm also reads the next variable, but prefers this
+        "CUDA_VISIBLE_DEVICES": gpus["nvidia"],
+        "ZE_AFFINITY_MASK": gpus["intel"],
+    }
+    for variable in filter(os.environ.__contains__, counts):
+        names = os.environ[variable].replace(" ", "").split(",")
+        return variable, [name for name in names if name not in ("", "-1")]
+    variable = max(sorted(counts), key=counts.__getitem__)  # not a lone integrated GPU
+    return variable, list(map(str, range(counts[variable]))) or None
+
+
 def _count_nvidia_gpus() -> int:
     """Ask NVIDIA's tool, because WSL 2 has no device files. Without the tool, count those files."""
     for program in NVIDIA_SMI:
@@ -141,6 +159,14 @@ def kill_group(group: int) -> None:
     # macOS reports a group that has only zombies as one that we may not signal.
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(group, signal.SIGKILL)
+
+
+def kill_marked(variable: str, value: str) -> None:
+    """Kill the processes that were started with an environment variable; only Linux lists them."""
+    for name in os.listdir("/proc") if IS_LINUX else ():
+        if name.isdecimal() and f"{variable}={value}" in _read(f"/proc/{name}/environ").split("\0"):
+            with contextlib.suppress(OSError):
+                os.kill(int(name), signal.SIGKILL)
 
 
 def child_processes() -> set[int]:

@@ -34,7 +34,7 @@ ShowProgress = Annotated[
 ]
 PEERS_HELP = (
     "Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2, but a local "
-    "`train` chooses the number for its model."
+    "`train` chooses the number for its model, and --on ssh starts one per GPU or host."
 )
 DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name."
 
@@ -54,6 +54,9 @@ class LaunchOptions:
         str | None,
         peer_option(f"What starts the peers: {', '.join(MANAGERS)}. Default: local.", "MANAGER"),
     ] = None
+    hosts: Annotated[
+        str | None, peer_option("The machines for --on ssh; localhost is this one.", "HOST,…")
+    ] = None
     peers: Annotated[str | None, peer_option(PEERS_HELP, "N|MIN:MAX")] = None
     workers: Annotated[
         str | None, peer_option("Dedicated workers, instead of --peers.", "N|MIN:MAX")
@@ -61,7 +64,9 @@ class LaunchOptions:
     shards: Annotated[int | None, peer_option("Dedicated shards, with --workers. Default: 1.")] = (
         None
     )
-    cpus: Annotated[int | None, peer_option("Cores per peer. Default with --on: 1.")] = None
+    cpus: Annotated[int | None, peer_option("Cores per peer. Default on a cluster manager: 1.")] = (
+        None
+    )
     gpus: Annotated[float | None, peer_option("GPUs per worker, up to 1. Default: 0.")] = None
     memory: Annotated[str | None, peer_option("Memory per peer, with --on, such as 4G.")] = None
 

@@ -37,6 +37,7 @@ def run(
     Examples:
         paramserver run --peers 4 train.py --lr 0.01
         paramserver run -m package.train --lr 0.01
+        paramserver run --on ssh --hosts localhost,gpu-box train.py
         paramserver run --on slurm --peers 2:8 --gpus 1 train.py
         paramserver run --resume runs/NAME train.py --lr 0.01
         paramserver run --output /shared/runs/first --resume auto train.py

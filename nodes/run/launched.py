@@ -105,8 +105,8 @@ class LaunchedPeers:
         *,
         own: bool = True,
     ) -> None:
-        self._min_shards = cluster.shard_count if own else 1
-        self._min_workers, timeout = cluster.worker_count, cluster.recovery_timeout
+        self._min_shards = launch.peers.min_shards if own else 1
+        self._min_workers, timeout = launch.peers.min_workers, cluster.recovery_timeout
         # In an existing cluster, the user may start further workers, and let the run wait for them.
         self._awaited = 1 if own else cluster.min_workers
         self._peers, self._peer = launch.peers, peer
@@ -146,6 +146,8 @@ class LaunchedPeers:
         gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
         workers = min(max(len(peers.workers - gone), 1), self._min_workers)
         shards = min(max(len(peers.shards - gone), 1), self._min_shards)
+        if peers.restarts_with_any and self.supervisor.run_started:
+            workers = shards = 1
         driver.require_peers(workers=max(workers, self._awaited), shards=shards)
         self.supervisor.needed = workers, shards
 

@@ -14,6 +14,7 @@ from paramserver.errors import UserError
 
 PEER_KEYS = {
     "on": "launch.on",
+    "hosts": "launch.ssh.hosts",
     "peers": "cluster.peers",
     "workers": "cluster.workers",
     "shards": "cluster.shards",
@@ -101,6 +102,8 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
     if (size := settings.launch.memory) and not size % (1 << 20):
         launch["launch.memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"
     values |= {f"--{key}": launch.pop(f"launch.{key}", None) for key in ("on", "gpus", "memory")}
+    if launch.pop("launch.ssh.hosts", None):
+        values["--hosts"] = ",".join(settings.launch.ssh.hosts)
     if settings.launch.on == "local":
         return tuple(to_options(values | launch))
     counts = count_options(cluster) if cluster.max_workers is not None else []

@@ -30,7 +30,7 @@ from paramserver.peer import (
     raise_open_file_limit,
 )
 from paramserver_kernels.device.selection import HOST, select_all, select_gpus, selects_all
-from paramserver_kernels.operating_system import allowed_cores, gpu_counts, physical_memory
+from paramserver_kernels.operating_system import allowed_cores, find_gpus, physical_memory
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
@@ -39,6 +39,8 @@ PEERS_PER_CORE = 16
 Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its workers.
 """
 MAX_LAUNCHED_WORKERS = 1024
+UNMANAGED = ("local", "ssh")
+"""The launchers whose workers may use a GPU without reserving it."""
 DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
 THREAD_VARIABLES = (
@@ -86,10 +88,25 @@ def _check_local_resources(launch: LaunchConfig, count: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """The peers that a run starts: the job that launches them, and which of them are workers."""
+    """The peers that a run starts: the job that launches them, and which of them are workers.
+
+    ``restarts_with_any`` is True if their number only reflects the hosts that were up at the start. A
+    restart from a checkpoint then does not wait for a host that has gone down since.
+    """
 
     job: LaunchJob
     workers: frozenset[str]
+    restarts_with_any: bool = False
+
+    @property
+    def min_workers(self) -> int:
+        """The number of workers with which the run starts."""
+        return self.job.min_peers - len(self.job.commands.keys() - self.workers)
+
+    @property
+    def min_shards(self) -> int:
+        """The number of peers with slices with which the run starts."""
+        return len(self.job.commands.keys() - self.workers) or self.min_workers
 
     @property
     def shards(self) -> frozenset[str]:
@@ -210,7 +227,7 @@ def check_reserved_gpus(settings: RunSettings) -> list[str]:
 
     This is not an error, because an option of ``sbatch`` or a pod template may reserve a GPU.
     """
-    if settings.launch.on == "local" or settings.launch.gpus or settings.device.select != "gpu":
+    if settings.launch.on in UNMANAGED or settings.launch.gpus or settings.device.select != "gpu":
         return []
     return [f"warning: --device gpu reserves no GPU on {settings.launch.on}: add --gpus 1"]
 
@@ -223,7 +240,7 @@ def _worker_device(settings: RunSettings) -> str:
     if settings.launch.gpus:
         return "gpu"
     # A GPU that the cluster manager did not assign belongs to someone else.
-    return "auto" if settings.launch.on == "local" else "cpu"
+    return "auto" if settings.launch.on in UNMANAGED else "cpu"
 
 
 def _shard_device(settings: RunSettings, *, script: bool) -> str:
@@ -252,7 +269,7 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
     By default the workers take this machine's GPUs in turn. If ``share`` is a fraction, consecutive
     workers share a GPU, and a shortage of GPUs is an error.
     """
-    variable, found = _find_gpus()
+    variable, found = find_gpus()
     if not share:
         several = workers > 1 and len(found or ()) > 1
         return [{variable: gpu} for gpu in islice(cycle(found or ()), workers * several)]
@@ -266,24 +283,6 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
             "share them with a fraction such as --gpus 0.5"
         )
     return [{variable: found[index // per_gpu]} for index in range(workers)]
-
-
-def _find_gpus() -> tuple[str, list[str] | None]:
-    """Return the variable that selects this machine's GPUs, and their names in it; None if unknown.
-
-    The operating system is asked for the GPUs, because the driver imports no framework.
-    """
-    gpus = gpu_counts()
-    counts = {
-        "HIP_VISIBLE_DEVICES": gpus["amd"],  # ROCm also reads the next variable, but prefers this
-        "CUDA_VISIBLE_DEVICES": gpus["nvidia"],
-        "ZE_AFFINITY_MASK": gpus["intel"],
-    }
-    for variable in filter(os.environ.__contains__, counts):
-        names = os.environ[variable].replace(" ", "").split(",")
-        return variable, [name for name in names if name not in ("", "-1")]
-    variable = max(sorted(counts), key=counts.__getitem__)  # not a lone integrated GPU
-    return variable, list(map(str, range(counts[variable]))) or None
 
 
 def _inherited_keys(settings: RunSettings) -> dict[str, object]:

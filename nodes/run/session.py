@@ -159,6 +159,21 @@ class Session(ABC, Generic[T]):
         """Register a new file in the run's directory for removal if the run fails to start."""
         self._directory.track(path)
 
+    @staticmethod
+    def _place(
+        settings: RunSettings,
+        plan: Callable[[RunSettings], Peers],
+        *,
+        script: Path | None = None,
+        slot: int | None = None,
+    ) -> Peers:
+        """Return the peers of ``plan``, with their hosts if the run chooses them; see `hosts`."""
+        if settings.launch.on != "ssh":
+            return plan(settings)
+        from nodes.run.hosts import plan_on_hosts  # slow to import
+
+        return plan_on_hosts(settings, plan, script, slot)
+
     def _connect(self, peers: Peers) -> None:
         launcher = create_launcher(peers.job)
         logs = [self.directory / f"{name}.log" for name in peers.job.commands]
@@ -185,6 +200,8 @@ class Session(ABC, Generic[T]):
 
     def _joins(self, settings: RunSettings) -> bool:
         """Return True if the run uses an existing cluster, and check that its secret can be read."""
+        if settings.launch.ssh.hosts and settings.launch.on != "ssh":
+            raise UserError("--hosts (launch.ssh.hosts) needs --on ssh")
         if self._join is None and settings.cluster.zookeeper.address is None:
             self._own_cluster = True
             return False

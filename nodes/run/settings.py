@@ -36,6 +36,10 @@ DEFAULT_DILOCO_STEPS = 100
 
 AUTH_FILE = "cluster.zookeeper.auth_file"
 COMMAND_KEYS = (
+    "launch.ssh.hosts",
+    "launch.ssh.options",
+    "launch.ssh.python",
+    "launch.ssh.packages",
     "launch.slurm.setup",
     "launch.slurm.options",
     "launch.spark.conf",

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
         LaunchConfig,
         ManagerName,
         SparkConfig,
+        SshConfig,
     )
     from paramserver.config.layers import (
         COMMAND_LINE,

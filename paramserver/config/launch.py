@@ -9,7 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from paramserver.config.sections import FilePath, Seconds, Section, Text, parse_size
 
-ManagerName = Literal["local", "ray", "spark", "slurm", "kubernetes"]
+ManagerName = Literal["local", "ssh", "ray", "spark", "slurm", "kubernetes"]
 
 MIN_PEER_BYTES = 100 << 20
 """Minimum memory use of one peer."""
@@ -29,6 +29,49 @@ def _check_gpus(value: object) -> object:
     if isinstance(value, int | float) and value > 1:
         raise ValueError("a peer computes on one GPU: start more peers instead")
     return value
+
+
+def _split_hosts(value: object) -> object:
+    return [host.strip() for host in value.split(",")] if isinstance(value, str) else value
+
+
+def _check_host(host: str) -> str:
+    # ssh may paste the name into a ProxyCommand, where it must be neither an option nor shell syntax.
+    if re.fullmatch(r"(ssh://)?(\w[\w.@-]*@)?[\w:\[][\w.:%\[\]-]*", host) is None:
+        raise ValueError(f"{host!r} is not a host, such as gpu-box or me@10.0.0.7")
+    if host.count(":") == 1 and not host.startswith("ssh://"):
+        raise ValueError(f"write a host with a port as ssh://{host}")
+    return host
+
+
+class SshConfig(Section):
+    """The section ``launch.ssh``. A recipe file cannot set its first four keys.
+
+    Attributes:
+        hosts: The machines (``--hosts``), as ``ssh`` names them: "gpu-box", "me@10.0.0.7" or
+            "ssh://gpu-box:2222". "localhost" is this machine, and needs no SSH server. A host that is
+            named N times gets at least N workers.
+        options: Further options of ``ssh``, such as ``["-J", "gateway"]``.
+        python: An existing Python on the hosts, such as "~/venv/bin/python", that has paramserver's
+            dependencies and the script's. By default, each host installs them into its cache.
+        packages: Further requirements for the hosts to install, such as ``["jax[cuda13]"]``. One that
+            has a version or a URL replaces the driver's version.
+        tunnel: Whether the shards stay on this machine, and the workers reach them through ``ssh -R``.
+            By default they do if a host and this machine cannot connect to each other directly.
+        cache_size: The size beyond which a host deletes the environments that no run is using, in
+            bytes or with a binary unit: "20G".
+        install_timeout: Seconds after which a host that is still installing is left out.
+    """
+
+    hosts: Annotated[
+        list[Annotated[str, AfterValidator(_check_host)]], BeforeValidator(_split_hosts)
+    ] = Field(default_factory=list)
+    options: list[Text] = Field(default_factory=list)
+    python: Text | None = None
+    packages: list[Text] = Field(default_factory=list)
+    tunnel: bool | None = None
+    cache_size: Annotated[int, Field(ge=0), BeforeValidator(parse_size)] = 20 << 30
+    install_timeout: Seconds = 3600.0
 
 
 class RayConfig(Section):
@@ -131,12 +174,14 @@ class LaunchConfig(Section):
     A resumed run takes none of these keys from its checkpoint.
 
     Attributes:
-        on: The cluster manager: "local" (child processes), "ray", "spark", "slurm" or "kubernetes".
+        on: The cluster manager: "local" (child processes), "ssh", "ray", "spark", "slurm" or
+            "kubernetes".
         gpus: GPUs per worker: 0, 1, or a fraction if the cluster manager can share a GPU. With 0, a
             worker on a cluster manager computes on its CPU cores.
         memory: Memory to reserve per peer on a cluster manager, in bytes or with a binary unit: "4G".
             Defaults to the cluster manager's default.
         queue_timeout: Seconds to wait for the cluster manager to start enough peers.
+        ssh: Settings for SSH.
         ray: Settings for Ray.
         spark: Settings for Spark.
         slurm: Settings for Slurm.
@@ -147,6 +192,7 @@ class LaunchConfig(Section):
     gpus: Annotated[float, Field(ge=0), BeforeValidator(_check_gpus)] = 0.0
     memory: Annotated[int, BeforeValidator(_parse_memory)] | None = None
     queue_timeout: Seconds = 86_400.0
+    ssh: SshConfig = Field(default_factory=SshConfig)
     ray: RayConfig = Field(default_factory=RayConfig)
     spark: SparkConfig = Field(default_factory=SparkConfig)
     slurm: SlurmConfig = Field(default_factory=SlurmConfig)

@@ -23,9 +23,16 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.peer.driver_process import DriverJob, run_driver_process
     from paramserver.peer.launch.bootstrap import BootstrapInfo
-    from paramserver.peer.launch.children import partition_cores
+    from paramserver.peer.launch.children import gpu_environment, partition_cores
     from paramserver.peer.launch.foreground import run_together
-    from paramserver.peer.launch.launcher import Launcher, LaunchJob, PeerCommand
+    from paramserver.peer.launch.launcher import (
+        LOCALHOST,
+        HostPlan,
+        Launcher,
+        LaunchJob,
+        Packages,
+        PeerCommand,
+    )
     from paramserver.peer.launch.lifeline import (
         die_with_launcher,
         read_bootstrap_info,
@@ -35,6 +42,8 @@ if TYPE_CHECKING:
     from paramserver.peer.launch.logs import report_startup_progress
     from paramserver.peer.launch.managers import MANAGERS, create_launcher
     from paramserver.peer.launch.managers.local import LOOPBACK
+    from paramserver.peer.launch.managers.ssh.requirements import find_packages
+    from paramserver.peer.launch.managers.ssh.survey import SurveyedHost, survey_hosts
     from paramserver.peer.launch.supervisor import Supervisor, Verdict
     from paramserver.peer.limits import raise_open_file_limit
     from paramserver.peer.peer import Peer

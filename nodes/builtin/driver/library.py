@@ -112,9 +112,9 @@ def train(
         progress: Show progress on stderr, or below the cell in a notebook. Warnings are always shown.
         **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
             Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``on``, ``peers``,
-            ``shards``, ``workers``, ``cpus``, ``gpus`` and ``memory`` match the command-line
-            options: ``on="ray", peers="2:8", memory="4G"``. ``sample_weight`` is a column's name,
-            or an array with a weight for each row of ``x``.
+            ``shards``, ``workers``, ``hosts``, ``cpus``, ``gpus`` and ``memory`` match the
+            command-line options: ``on="ray", peers="2:8", memory="4G"``. ``sample_weight`` is a
+            column's name, or an array with a weight for each row of ``x``.
 
     Returns:
         The metrics, the training history and the model.

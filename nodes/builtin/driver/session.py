@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from nodes.builtin.data import Dataset, load_dataset
@@ -98,7 +99,10 @@ class TrainingSession(Session[RecipeTask]):
         elif chooses:  # a guess that is right for small models, for which startup matters most
             recipe = with_peers(recipe, recipe.cluster.min_auto_peers)
         if launches:
-            self._connect(plan_peers(recipe, self.result.run, self.directory, slot or 0))
+            peers = partial(
+                plan_peers, run=self.result.run, directory=self.directory, slot=slot or 0
+            )
+            self._connect(self._place(recipe, peers, slot=slot))
         device = recipe.device
         info = select_device(device.select, device.target_cpu, echo) if local else None
         task = self._load_task(recipe, schema, dataset)

@@ -8,6 +8,7 @@ import logging
 import shlex
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import Description
@@ -100,7 +101,10 @@ class ScriptSession(Session[ScriptTask]):
             "script_hash": script_hash(script),
             **config.dump(),
         }
-        peers = plan_peers(config, self.result.run, self.directory, script=script, join=join)
+        plan = partial(
+            plan_peers, run=self.result.run, directory=self.directory, script=script, join=join
+        )
+        peers = self._place(config, plan, script=ScriptCommand.parse(script).find())
         commands = {
             name: replace(one, environment={**one.environment, "PYTHONHASHSEED": self._hash_seed})
             for name, one in peers.job.commands.items()
@@ -138,7 +142,7 @@ class ScriptSession(Session[ScriptTask]):
             async with peers.running(result):
                 end = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
                 try:
-                    description = await service.wait_for_description(config.cluster.worker_count)
+                    description = await service.wait_for_description(launch.peers.min_workers)
                     plan = self._make_plan(description, peer)
                     async with self._stopping_on_failure(service):
                         await self._drive(plan, config, peer, on_state, peers, on_attempt)

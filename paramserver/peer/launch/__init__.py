@@ -5,7 +5,7 @@ does. Start reading at `launcher`, which defines the interface, and then read `s
 
     launcher    the `Launcher` interface, and the descriptions of a job and of a peer's status
     supervisor  polls a launcher, restarts peers, and reports queues and errors
-    managers/   one launcher each for this machine, Ray, Spark, Slurm and Kubernetes
+    managers/   one launcher each for this machine, SSH, Ray, Spark, Slurm and Kubernetes
     bootstrap   the address and the secret that a new peer needs to join
     children    starts and stops a child process
     lifeline    the child's side of the pipe that makes it exit with its parent

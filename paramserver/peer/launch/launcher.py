@@ -16,6 +16,8 @@ from paramserver.peer.launch.bootstrap import BootstrapInfo
 
 MAX_LOG_BYTES = 64 << 10
 """Maximum size of the output that `Launcher.logs` returns."""
+LOCALHOST = "localhost"
+"""The host of ``--on ssh`` that is this machine, and needs no login."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,38 @@ class PeerCommand:
 
 
 @dataclass(frozen=True, slots=True)
+class Packages:
+    """The packages that a host must install.
+
+    Attributes:
+        requirements: What to install, in pip's notation.
+        versions: The version to choose for each package, if the host needs that package.
+    """
+
+    requirements: tuple[str, ...]
+    versions: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class HostPlan:
+    """Where and how a job's peers run, if no cluster manager decides that.
+
+    Attributes:
+        placement: Each peer's host, by the peer's name.
+        down: The hosts that have not answered so far.
+        driver: This machine's address as all hosts see it; None if they reach it through tunnels.
+        packages: What the hosts must install.
+        timeout: The seconds for which a host keeps its peers without hearing from this machine.
+    """
+
+    placement: Mapping[str, str]
+    down: frozenset[str]
+    driver: str | None
+    packages: Packages
+    timeout: float
+
+
+@dataclass(frozen=True, slots=True)
 class LaunchJob:
     """The peers of one run.
 
@@ -72,6 +106,7 @@ class LaunchJob:
         directory: The run's directory on this machine, which exists.
         advertise: This machine's address as the peers see it, if the user set ``cluster.advertise``.
         cpus: The CPU cores to reserve for each peer.
+        hosts: The peers' hosts, for ``--on ssh``.
     """
 
     name: str
@@ -81,6 +116,7 @@ class LaunchJob:
     directory: Path
     advertise: str | None = None
     cpus: int = 1
+    hosts: HostPlan | None = None
 
 
 @dataclass(frozen=True, slots=True)

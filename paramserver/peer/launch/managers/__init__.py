@@ -2,8 +2,8 @@
 
 A launcher only starts, observes and stops peers. The decision to restart a peer belongs to
 `paramserver.peer.launch.supervisor`. Start reading at `local`, which is the simplest launcher. The
-subpackages `ray`, `spark`, `slurm` and `kubernetes` contain the others. `create_launcher` imports a
-launcher only when a run selects it, because most launchers need an optional dependency.
+subpackages `ssh`, `ray`, `spark`, `slurm` and `kubernetes` contain the others. `create_launcher`
+imports a launcher only when a run selects it, because most launchers need an optional dependency.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from paramserver.peer.launch.launcher import Launcher, LaunchJob
 
 MANAGERS = {
     "local": ("LocalLauncher", None),
+    "ssh": ("SshLauncher", None),
     "ray": ("RayLauncher", "ray"),
     "spark": ("SparkLauncher", "pyspark"),
     "slurm": ("SlurmLauncher", None),

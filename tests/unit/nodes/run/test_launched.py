@@ -14,6 +14,7 @@ from paramserver.config.sections import ClusterConfig
 def test_min_workers_applies_in_an_existing_cluster(least: int, own: bool, awaited: int) -> None:
     launch, plan, driver = mock.MagicMock(), mock.Mock(), mock.Mock()
     launch.peers.workers, launch.peers.shards = frozenset("ab"), frozenset()
+    launch.peers.configure_mock(min_workers=2, min_shards=1, restarts_with_any=False)
     cluster = ClusterConfig(workers=2, min_workers=least)
     with mock.patch("nodes.run.launched.Supervisor", return_value=mock.Mock(gone={})):
         peers = LaunchedPeers(cluster, launch, mock.MagicMock(), mock.Mock(), own=own)

@@ -1,0 +1,295 @@
+"""Runs the agent on a host through the system's ``ssh``, and exchanges messages with it.
+
+The remote command is only ``sh``, which every login shell can parse. Everything else goes through the
+standard input: a shell script that finds Python, then the agent's source, and then the messages. No
+argument list on either machine can therefore contain the secret. A reader may consume more input than
+it needs, so each of these stages is sent only when its reader has announced itself.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+import selectors
+import shlex
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from paramserver.base import PauseAwareClock, format_bytes
+from paramserver.config import SshConfig
+from paramserver.errors import NotReady, TryAgain
+from paramserver.peer.launch.children import KILL_TIMEOUT, POLL_INTERVAL
+from paramserver.peer.launch.launcher import LOCALHOST, Packages
+from paramserver.peer.launch.managers.ssh import agent, cache
+from paramserver.peer.launch.managers.ssh.failures import last_line, login_error
+from paramserver.peer.launch.managers.ssh.wheel import own_wheel, pack, package_files
+from paramserver_kernels import operating_system
+
+Message = dict[str, Any]
+
+SSH_OPTIONS = (
+    "BatchMode=yes",  # several hosts cannot share a prompt; an unknown host key is then an error
+    "ConnectTimeout=10",
+    "ControlMaster=no",  # uses a shared connection, but starts none that would outlive the run
+    "LogLevel=INFO",  # `failures` needs the messages
+    "RemoteCommand=none",
+    "ServerAliveInterval=5",
+)
+LOGIN_TIMEOUT = 60.0
+"""Seconds within which the agent must start."""
+MIN_SILENCE = 10.0
+"""The shortest silence, in seconds, after which either side gives up the connection."""
+PROGRESS_INTERVAL = 10.0
+"""Seconds between the lines about a host's installation."""
+MAX_LINE_BYTES = 1 << 20
+MAX_ERROR_CHARS = 8192
+PYTHONS = (f"python3.{sys.version_info.minor}", "python3", "python3.13", "python3.12", "python3.11")
+"""The programs to look for. The driver's packages most likely exist for the driver's version."""
+
+_LOADER = f"""
+import json, sys, types
+print('\\n{agent.PREFIX}{{"kind": "loading"}}', flush=True)
+message = json.loads(sys.stdin.buffer.readline())
+for name, source in message["modules"].items():
+    module = sys.modules[name] = types.ModuleType(name)
+    exec(compile(source, name, "exec"), vars(module))
+module.Agent().serve(message["timeout"])
+"""
+
+
+def login_script(python: str | None) -> str:
+    """Return the shell script that starts the loader with ``python``, or with any suitable Python."""
+    if python is None:
+        candidates = shlex.join(dict.fromkeys(PYTHONS))
+        error = "it has no Python 3.11 or newer on its PATH: install one, or set launch.ssh.python"
+    else:
+        in_home = python.startswith("~/")
+        candidates = "~/" + shlex.quote(python[2:]) if in_home else shlex.quote(python)
+        error = f"it has no Python 3.11 or newer at {python} (launch.ssh.python)"
+    # Older versions reject -P. The braces make the shell read all of this before it executes any.
+    return f"""{{
+for python in {candidates}; do
+  if "$python" -P -S -c '' </dev/null >/dev/null 2>&1; then
+    exec "$python" -P -c {shlex.quote(_LOADER)}
+  fi
+done
+printf '\\n%s\\n' {shlex.quote(error)} >&2; exit 3
+}}
+"""
+
+
+@contextlib.contextmanager
+def log_in(
+    host: str, config: SshConfig, timeout: float, stop: threading.Event, forward: str | None = None
+) -> Iterator[AgentConnection]:
+    """Start the agent on a host, and yield the connection. On exit, the agent ends its processes.
+
+    Args:
+        host: A destination of ``ssh``, or `LOCALHOST`, which needs no login and uses this Python.
+        config: The settings.
+        timeout: The seconds of silence after which both sides give up the connection.
+        stop: Another thread may set this to make the connection's methods raise `TryAgain`.
+        forward: The value for ``ssh -R``, if any.
+
+    Raises:
+        TryAgain: The host does not answer.
+        NotReady: The host cannot be used until the user acts.
+    """
+    timeout = max(timeout, MIN_SILENCE)
+    command = ["sh"]
+    if host != LOCALHOST:
+        # The count ends an ssh that has lost both its driver and its link.
+        options = [*SSH_OPTIONS, f"ServerAliveCountMax={int(timeout / 5) + 1}"]
+        own = ["-T", "-x", *(f"-o{one}" for one in options), *(["-R", forward] if forward else [])]
+        command = ["ssh", *config.options, *own, "--", host, "sh"]  # an option's first value counts
+    try:
+        pipe = subprocess.PIPE
+        # Ctrl-C must not reach ssh, because the run still needs its peers to stop gracefully.
+        process = subprocess.Popen(
+            command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+        )
+    except OSError as error:
+        raise NotReady(f"cannot run {command[0]} on this machine: {error.strerror}") from error
+    with process, contextlib.closing(AgentConnection(host, process, stop)) as connection:
+        connection.start_agent(sys.executable if host == LOCALHOST else config.python, timeout)
+        yield connection
+
+
+class AgentConnection:
+    """The driver's end of a login. One thread uses it, and must keep calling `receive`.
+
+    Its methods raise the same errors as `log_in`. Their messages call the host "it".
+
+    Attributes:
+        noise: The first line that the host's shell profile has printed, or "".
+        errors: The end of the error output of ``ssh``.
+        silence: The seconds since the host was last heard.
+    """
+
+    def __init__(self, host: str, process: subprocess.Popen[bytes], stop: threading.Event) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        assert process.stderr is not None
+        self._host, self._process, self._stop = host, process, stop
+        self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
+        for pipe in (self._stdin, self._stdout, self._stderr):
+            os.set_blocking(pipe.fileno(), False)
+        self._unsent = bytearray()
+        self._partial_line = b""
+        self._received: deque[Message] = deque()
+        self._clock = PauseAwareClock(time.monotonic(), MIN_SILENCE)
+        self._heard_at = self._heartbeat_at = self._clock.read(time.monotonic())
+        self._timeout = LOGIN_TIMEOUT
+        self._has_agent = False
+        self.noise = ""
+        self.errors = ""
+        self.silence = 0.0
+
+    def start_agent(self, python: str | None, timeout: float) -> None:
+        """Send the agent, and wait until it runs; see `log_in`."""
+        self._unsent += login_script(python).encode()
+        self.wait_for("loading")
+        names = [module.__name__ for module in (operating_system, cache, agent)]
+        files = own_wheel().files
+        modules = {name: files[name.replace(".", "/") + ".py"].decode() for name in names}
+        self.send("load", modules=modules, timeout=timeout)
+        self.wait_for("heartbeat")
+        self._has_agent, self._timeout = True, timeout
+
+    def send(self, kind: str, **values: object) -> None:
+        """Queue a message, which `receive` then writes."""
+        self._unsent += json.dumps({"kind": kind, **values}).encode() + b"\n"
+
+    def receive(self) -> Message | None:
+        """Return the next message, or None if none is complete within `POLL_INTERVAL`."""
+        if self._stop.is_set():
+            raise TryAgain("the run has ended")
+        if not self._received:
+            self._transfer()
+        now = self._clock.read(time.monotonic())
+        if self._has_agent and now >= self._heartbeat_at and not self._unsent:
+            self._heartbeat_at = now + agent.HEARTBEAT_INTERVAL
+            self.send("heartbeat")
+        if self._received:
+            self._heard_at = now
+        self.silence = now - self._heard_at
+        if self.silence > self._timeout:
+            hint = "" if self._has_agent else ", perhaps because its shell profile reads input"
+            raise TryAgain(f"no answer for {self._timeout:g} s{hint}")
+        message = self._received.popleft() if self._received else None
+        if message is not None and message["kind"] == "failed":
+            raise NotReady(message["reason"])
+        return message
+
+    def wait_for(self, kind: str) -> Message:
+        """Return the next message of a kind, and discard those before it."""
+        while True:
+            if (message := self.receive()) is not None and message["kind"] == kind:
+                return message
+
+    def _transfer(self) -> None:
+        """Write and read whatever the pipes allow within `POLL_INTERVAL`."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._stdout, selectors.EVENT_READ)
+            selector.register(self._stderr, selectors.EVENT_READ)
+            if self._unsent:
+                selector.register(self._stdin, selectors.EVENT_WRITE)
+            selector.select(POLL_INTERVAL)
+        with contextlib.suppress(BrokenPipeError):  # the exit code says why
+            del self._unsent[: self._stdin.write(self._unsent) or 0]
+        code = self._process.poll()  # first, so that all output of an exited process is read below
+        errors = self._stderr.read(MAX_LINE_BYTES) or b""
+        self.errors = (self.errors + errors.decode(errors="replace"))[-MAX_ERROR_CHARS:]
+        if output := self._stdout.read(MAX_LINE_BYTES):
+            *lines, rest = (self._partial_line + output).split(b"\n")
+            self._partial_line = rest[:MAX_LINE_BYTES]
+            for line in lines:
+                self._parse(line.decode(errors="replace"))
+        elif code is not None:
+            if self._has_agent:
+                raise TryAgain("the connection was closed")
+            raise login_error(self._host, code, self.errors.strip() or self.noise)
+
+    def _parse(self, line: str) -> None:
+        if not line.startswith(agent.PREFIX):
+            self.noise = self.noise or last_line(line)
+            return
+        try:
+            self._received.append(json.loads(line.removeprefix(agent.PREFIX)))
+        except ValueError:
+            raise TryAgain("another program on it has written into the connection") from None
+
+    def prepare(
+        self, packages: Packages, config: SshConfig, report: Callable[[str], None]
+    ) -> dict[str, str | None]:
+        """Have the host provide paramserver and ``packages``, and ``report`` its progress.
+
+        Returns:
+            With ``config.python``, the host's version of each package, or None if it has none.
+        """
+        self.send(
+            "prepare",
+            wheel=own_wheel().hash,
+            requirements=packages.requirements if config.python is None else None,
+            versions=packages.versions,
+            cache_size=config.cache_size,
+        )
+        started = reported_at = time.monotonic()
+        progress = ""
+        while (now := time.monotonic()) < started + config.install_timeout:
+            match self.receive():
+                case {"kind": "prepared", "installed": installed}:
+                    return dict(installed)
+                case {"kind": "missing", "package": package}:
+                    files = package_files("pip") if package == "pip" else own_wheel().files
+                    if not files:
+                        raise NotReady("it has no installer: install uv or python3-venv there")
+                    archive = pack(files)
+                    report(f"sending {package} ({format_bytes(len(archive))})")
+                    self.send("archive", content=base64.b64encode(archive).decode())
+                case {"kind": "progress", "text": text}:
+                    if not progress:
+                        report(text)
+                    progress = text[:80]
+            if now >= reported_at + PROGRESS_INTERVAL:
+                reported_at = now
+                doing = progress or "waiting for the transfer, or for another run's installation"
+                report(f"{doing} ({now - started:.0f} s so far)")
+        raise NotReady(
+            f"the installation took over {config.install_timeout:g} s (launch.ssh.install_timeout)"
+        )
+
+    def is_direct(self, address: str, *, advertised: bool) -> bool:
+        """Return True if the host and this machine can connect to arbitrary ports of each other.
+
+        Args:
+            address: This machine's address as the host sees it.
+            advertised: Whether the user has set that address. Only then may it be a NAT's.
+        """
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        try:
+            with socket.create_server(("" if advertised else address, 0), family=family) as server:
+                self.send("probe", host=address, port=server.getsockname()[1])
+                listener = self.wait_for("probed")["listener"]
+            if listener is not None:
+                socket.create_connection(tuple(listener), agent.PROBE_TIMEOUT).close()
+        except OSError:
+            return False
+        return listener is not None
+
+    def close(self) -> None:
+        """Let the agent end its processes, and kill ``ssh`` if that takes too long."""
+        self._stdin.close()
+        is_alive = self._has_agent and self.silence < agent.STOP_TIMEOUT
+        try:
+            self._process.wait(agent.STOP_TIMEOUT + 2 * KILL_TIMEOUT if is_alive else 0)
+        except subprocess.TimeoutExpired:
+            operating_system.kill_group(self._process.pid)

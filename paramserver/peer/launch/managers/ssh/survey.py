@@ -1,0 +1,137 @@
+"""Prepares a run's hosts, and finds out how many workers they can run and how they can be reached."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextvars import copy_context
+from dataclasses import dataclass
+
+from paramserver.base import echo, join_first, pluralize
+from paramserver.config import SshConfig
+from paramserver.errors import NotReady, TryAgain
+from paramserver.peer.launch.launcher import LOCALHOST, Packages
+from paramserver.peer.launch.managers.ssh.connection import LOGIN_TIMEOUT, AgentConnection, log_in
+from paramserver.peer.launch.managers.ssh.requirements import missing_requirements
+from paramserver.peer.launch.managers.ssh.wheel import own_wheel
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyedHost:
+    """A host that is ready, or that may be once it answers.
+
+    Attributes:
+        name: Its entry in ``launch.ssh.hosts``.
+        is_ready: False if it has not answered. The other attributes are then unknown.
+        cores: The number of its CPU cores.
+        gpu_variable: The environment variable that selects among its GPUs.
+        gpus: The values of that variable, one for each GPU.
+        driver: The address at which it reaches this machine; None if it needs a tunnel.
+    """
+
+    name: str
+    is_ready: bool = False
+    cores: int = 0
+    gpu_variable: str = ""
+    gpus: tuple[str, ...] = ()
+    driver: str | None = None
+
+
+def survey_hosts(
+    config: SshConfig, packages: Packages, advertise: str | None
+) -> list[SurveyedHost]:
+    """Prepare all hosts in parallel, and tell the user about each. Blocks.
+
+    Args:
+        config: The settings, which name the hosts.
+        packages: What the hosts must install.
+        advertise: This machine's address as the hosts see it, if the user has set one.
+
+    Returns:
+        The hosts in their given order, without those that have failed.
+
+    Raises:
+        NotReady: No host is ready.
+    """
+    names = list(dict.fromkeys(config.hosts))
+    found: dict[str, SurveyedHost] = {}
+    stop = threading.Event()
+    own_wheel()  # before the threads, which would each read it
+
+    def survey(name: str) -> SurveyedHost:
+        with log_in(name, config, LOGIN_TIMEOUT, stop) as connection:
+            return _survey(name, connection, config, packages, advertise)
+
+    with ThreadPoolExecutor(len(names), "ssh") as threads:
+        try:
+            waiting = {threads.submit(copy_context().run, survey, name): name for name in names}
+            for future in as_completed(waiting):
+                name = waiting.pop(future)
+                try:
+                    found[name] = future.result()
+                except (NotReady, TryAgain) as error:
+                    if not waiting and not any(host.is_ready for host in found.values()):
+                        raise NotReady(f"no host is ready; {name}: {error}") from None
+                    echo(describe_failure(name, error))
+                    if isinstance(error, TryAgain):
+                        found[name] = SurveyedHost(name)
+        finally:
+            stop.set()
+    return [found[name] for name in names if name in found]
+
+
+def describe_failure(host: str, error: NotReady | TryAgain) -> str:
+    """Return the line that tells the user what is wrong with a host, and what becomes of it."""
+    if isinstance(error, TryAgain):
+        return f"warning: {host} is unreachable, and joins when it answers: {error}"
+    return f"warning: {host} is left out: {error}"
+
+
+def prepare_host(
+    name: str, connection: AgentConnection, config: SshConfig, packages: Packages
+) -> list[str]:
+    """Provide a host with the run's software, and describe its versions that are not the driver's.
+
+    Raises:
+        NotReady: The installation failed, or an existing Python lacks a package.
+        TryAgain: The connection was lost.
+    """
+    if name == LOCALHOST:
+        return []
+    installed = connection.prepare(packages, config, lambda text: echo(f"{name}: {text}"))
+    if missing := missing_requirements(packages, installed):
+        raise NotReady(
+            f"{config.python} lacks {join_first(missing, 30)}: install that there, or unset "
+            "launch.ssh.python"
+        )
+    return [
+        f"{package} {installed[package]} instead of {version}"
+        for package, version in packages.versions.items()
+        if installed.get(package) not in (None, version)
+    ]
+
+
+def _survey(
+    name: str,
+    connection: AgentConnection,
+    config: SshConfig,
+    packages: Packages,
+    advertise: str | None,
+) -> SurveyedHost:
+    if connection.noise:
+        echo(f"{name}: ignoring the output of its shell profile ({connection.noise[:60]})")
+    if differences := prepare_host(name, connection, config, packages):
+        echo(f"warning: {name} has {join_first(differences)}")
+    connection.send("describe")
+    described = connection.wait_for("described")
+    driver = advertise or described["client"]
+    if name == LOCALHOST or not driver:
+        is_direct = False
+    elif config.tunnel is None:
+        is_direct = connection.is_direct(driver, advertised=advertise is not None)
+    else:
+        is_direct = not config.tunnel
+    cores, gpus = described["cores"], tuple(described["gpus"])
+    echo(f"{name}: ready, with {pluralize(cores, 'core')} and {pluralize(len(gpus), 'GPU')}")
+    variable = described["gpu_variable"]
+    return SurveyedHost(name, True, cores, variable, gpus, driver if is_direct else None)

@@ -1,0 +1,89 @@
+"""The placement of a run's peers on the hosts of ``--on ssh``."""
+
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from nodes.frameworks.settings import load_script_config
+from nodes.run.hosts import place_peers
+from nodes.run.options import resume_options
+from nodes.run.peers import Peers, plan_peers
+from paramserver.peer import Packages, SurveyedHost
+from tests.harness.command import run_in_process
+
+BIG = SurveyedHost("big", True, 16, "CUDA_VISIBLE_DEVICES", ("2", "3"), "10.0.0.1")
+SMALL = SurveyedHost("small", True, 4, driver="10.0.0.1")
+DOWN = SurveyedHost("down")
+
+
+def place(
+    hosts: list[SurveyedHost], *sets: str, script: bool = False, slot: int | None = None
+) -> Peers:
+    flags = {"launch.on": "ssh", "launch.ssh.hosts": [host.name for host in hosts]}
+    plan = partial(plan_peers, run="run", directory=Path(), script=["a.py"] * script)
+    settings = load_script_config(sets, flags)
+    return place_peers(settings, plan, hosts, Packages((), {}), slot, script=script)
+
+
+def workers(peers: Peers) -> list[tuple[str | None, ...]]:
+    """Return each worker's host, GPU and number of threads."""
+    job, variables = peers.job, ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")
+    return [
+        (job.hosts.placement[name], *map(job.commands[name].environment.get, variables))
+        for name in sorted(peers.workers)
+    ]
+
+
+@pytest.mark.parametrize("script", [False, True])
+def test_each_gpu_or_host_gets_a_worker_and_none_that_is_down_is_awaited(script: bool) -> None:
+    peers = place([DOWN, BIG, SMALL], script=script)
+    expected = [("big", "2", "8"), ("small", None, "4"), ("big", "3", "8"), ("down", None, None)]
+    assert workers(peers) == expected
+    assert (peers.min_workers, peers.min_shards) == (3, 2 if script else 3)
+    assert peers.job.hosts.driver == "10.0.0.1"
+    assert peers.restarts_with_any
+
+
+def test_the_users_numbers_apply() -> None:
+    peers = place([BIG, SMALL], "cluster.peers=2", "device.cores=3")
+    assert workers(peers) == [("big", "2", "3"), ("small", None, "3")]
+    assert [gpu for _, gpu, _ in workers(place([BIG], "launch.gpus=0.5"))] == list("2323")
+    assert len(place([BIG], "device.select=cpu").workers) == 1
+
+
+def test_trials_take_the_places_in_turn() -> None:
+    trials = [place([BIG, DOWN, SMALL], "cluster.peers=1", slot=slot) for slot in range(4)]
+    places = [workers(peers)[0][:2] for peers in trials]
+    assert places == [("big", "2"), ("small", None), ("big", "3"), ("big", "2")]
+
+
+@pytest.mark.parametrize("driver", [None, "192.168.0.1"])
+def test_shards_stay_with_the_driver_unless_all_hosts_reach_one_address(driver: str | None) -> None:
+    peers = place([BIG, replace(SMALL, driver=driver)])
+    assert peers.job.hosts.driver is None
+    assert [peers.job.hosts.placement[name] for name in peers.shards] == ["localhost"]
+
+
+def test_resume_command_names_the_hosts() -> None:
+    hosts = "a,me@10.0.0.7,ssh://me@b:2222,fe80::1"
+    settings = load_script_config([], {"launch.on": "ssh", "launch.ssh.hosts": hosts})
+    assert resume_options(settings) == ("--on", "ssh", "--hosts", hosts)
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ("--on ssh", "needs --hosts"),
+        ("--hosts a", "needs --on ssh"),
+        ("--on ssh --hosts=-oProxyCommand=id", "not a host"),
+        ("--on ssh --hosts=me@-v", "not a host"),
+        ("--on ssh --hosts=a,$(id)", "not a host"),
+        ("--on ssh --hosts=a:2222", "ssh://a:2222"),
+    ],
+)
+def test_invalid_hosts_are_refused(options: str, cause: str, tmp_path: Path) -> None:
+    done = run_in_process("paramserver", "train", "iris", *options.split(), cwd=tmp_path)
+    assert done.returncode == 2
+    assert cause in done.stderr
