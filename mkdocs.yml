@@ -44,6 +44,7 @@ nav:
   - Several machines:
       - how-to/ssh.md
       - how-to/cluster-managers.md
+      - how-to/project-files.md
       - how-to/ray.md
       - how-to/spark.md
       - how-to/slurm.md

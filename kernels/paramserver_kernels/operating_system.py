@@ -8,6 +8,7 @@ Its fallbacks are tested on Linux, with those features hidden. They have not bee
 import contextlib
 import ctypes
 import fcntl
+import glob
 import mmap
 import os
 import platform
@@ -15,6 +16,7 @@ import resource
 import signal
 import socket
 import socketserver
+import stat
 import struct
 import subprocess
 import sys
@@ -181,6 +183,24 @@ def child_processes() -> set[int]:
         for file in Path("/proc").glob("[0-9]*/stat")
         if _read(file).rpartition(")")[2].split()[1:2] == parent
     }
+
+
+def files_being_written() -> set[str]:
+    """Return the real paths of the files that this user's processes have open for writing.
+
+    Other systems than Linux do not tell the mode, so there the result has all open files.
+    """
+    if not IS_LINUX:
+        import psutil  # a dependency only on other systems
+
+        processes = psutil.process_iter(["open_files"])
+        return {file.path for process in processes for file in process.info["open_files"] or ()}
+    paths = set()
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.lstat(link).st_mode & stat.S_IWUSR:
+                paths.add(os.readlink(link))
+    return paths
 
 
 def mapped_files() -> Iterator[tuple[range, Path]]:

@@ -21,12 +21,16 @@ from paramserver.training import Result
 if TYPE_CHECKING:
     from nodes.frameworks.messages import Line
 
+INCLUDE_HELP = "Also send this file or directory, such as data that git ignores; repeatable."
+EXCLUDE_HELP = "Do not send this file or directory; repeatable."
 LISTEN_HELP = "Let workers on other machines join at this address; needs a secret file."
 
 
 def run(
     given: options.RunOptions,
     script: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)],
+    include: Annotated[list[str] | None, options.peer_option(INCLUDE_HELP, "PATH")] = None,
+    exclude: Annotated[list[str] | None, options.peer_option(EXCLUDE_HELP, "PATH")] = None,
     listen: Annotated[str | None, options.peer_option(LISTEN_HELP, "HOST:PORT")] = None,
     insecure: Insecure = None,
 ) -> None:
@@ -56,6 +60,7 @@ def run(
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=given.json_, progress=given.progress) as command:
         flags = listener_flags(listen, None, insecure, None) | given.flags()
+        flags |= {"project.include": include or None, "project.exclude": exclude or None}
         target, checkpoint = command.open_run(given.output, given.resume)
         auto = given.resume == AUTO
         config = load_script_config(given.set_ or (), flags, None if auto else checkpoint)

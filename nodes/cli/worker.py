@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
@@ -38,7 +37,8 @@ def worker(
         ),
     ] = None,
     launcher: Lifeline = None,
-    directory: Annotated[Path | None, typer.Option(hidden=True)] = None,
+    snapshot: Annotated[str | None, typer.Option(hidden=True)] = None,
+    copy: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM.
 
@@ -72,6 +72,7 @@ def worker(
         from nodes.frameworks import (
             Restarter,
             ScriptCommand,
+            WorkerProject,
             create_group,
             find_membership,
             run_script,
@@ -82,10 +83,9 @@ def worker(
             command.require_file()
         start_logging(options.verbose, root=False)
         restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
-        if directory is not None and os.path.isdir(directory) and command.find(directory):
-            os.chdir(directory)  # the driver's, on a shared file system
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
-        raise typer.Exit(run_script(membership, restarter, command, create_group))
+        project = WorkerProject(snapshot, copy)
+        raise typer.Exit(run_script(membership, restarter, command, project, create_group))
     start_logging(options.verbose)
     if run is not None:
         raise UserError("--run selects the run of a script: add the script and its arguments")

@@ -10,6 +10,7 @@ protocol for that is in `paramserver.training.replica`.
 - `group` is the interface between a script's loop and the other workers.
 - `worker` executes the script in a worker's process, and connects it to a peer.
 - `driver` starts the workers, shows the main worker's output, and keeps the state files.
+- `project` sends the user's files to the workers, and returns what the main worker writes.
 - `check` rehearses failures in short runs, for `paramserver check`.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from nodes.frameworks.task import export_script_model
     from nodes.frameworks.worker.membership import find_membership
     from nodes.frameworks.worker.process import run_script
+    from nodes.frameworks.worker.project import WorkerProject
     from nodes.frameworks.worker.restart import Restarter
 else:
     __getattr__ = lazy_exports(__name__)

@@ -1,7 +1,7 @@
 """The requests that a script's workers send to their driver, and the replies.
 
-They have the message kinds 244 to 247 and 251 to 254. No message carries code: each worker reads the
-script from its own file system.
+They have the message kinds 244 to 247 and 251 to 254. The requests for the project's files are in
+`nodes.frameworks.project.messages`.
 """
 
 from __future__ import annotations

@@ -6,15 +6,15 @@ import contextlib
 import os
 import shlex
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
 from paramserver.base import content_hash, open_file
 from paramserver.checkpoint import Checkpoint
-from paramserver.config import DilocoSpec, field_error, load
+from paramserver.config import DilocoSpec, FilePath, Section, field_error, load, parse_size
 from paramserver.errors import BadCheckpoint, ConfigurationError
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")
@@ -22,6 +22,25 @@ LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 
 They are never restored from a checkpoint, so that only the user's own options can open a run.
 """
+
+
+class ProjectConfig(Section):
+    """The section ``project``: the files that a script's workers get.
+
+    A resumed run takes none of these keys from its checkpoint.
+
+    Attributes:
+        include: Further files and directories to send, such as data that git ignores.
+        exclude: Files and directories to leave out.
+        max_size: The limit on the snapshot without ``include``, in bytes or with a binary unit: "1G".
+        in_place: Whether the workers work in the current directory itself, which all of them must see,
+            instead of in a copy on each host. The default is true on this machine and on Slurm.
+    """
+
+    include: list[FilePath] = Field(default_factory=list)
+    exclude: list[FilePath] = Field(default_factory=list)
+    max_size: Annotated[int, Field(gt=0), BeforeValidator(parse_size)] = 256 << 20
+    in_place: bool | None = None
 
 
 class ScriptConfig(RunSettings):
@@ -41,10 +60,21 @@ class ScriptConfig(RunSettings):
         status: The status page.
         checkpoint: The checkpoint interval and retention.
         tracking: TensorBoard and MLflow.
+        project: The files that the workers get.
     """
+
+    LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|project\."
 
     mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    project: ProjectConfig = Field(default_factory=ProjectConfig)
+
+    @property
+    def works_in_place(self) -> bool:
+        """The value of ``project.in_place``, with its default."""
+        if self.project.in_place is None:
+            return self.launch.on in ("local", "slurm")
+        return self.project.in_place
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -77,6 +107,7 @@ def load_script_config(
         stored = stored_script_config(checkpoint).dump()
         for key in LISTENER_KEYS:
             del stored["cluster"][key]
+        del stored["project"]  # a checkpoint must not choose which files are sent
         loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags)
     return loaded.config.with_absolute_paths()
 

@@ -55,6 +55,7 @@ class ScriptTask:
         command: The script's path and arguments, which ``--resume auto`` compares.
         hash_seed: The workers' ``PYTHONHASHSEED``, which a resumed run keeps.
         resumed: The specification in the checkpoint from which the run resumes, if any.
+        code_hash: The hash of the project's Python files, which a resumed run compares.
     """
 
     description: Description
@@ -62,6 +63,7 @@ class ScriptTask:
     command: Sequence[str] = ()
     hash_seed: str = "0"
     resumed: RunSpec | None = None
+    code_hash: str | None = None
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Translate the description into a run specification; see `Task.spec`.
@@ -101,6 +103,7 @@ class ScriptTask:
                 "settings": settings.dump(),
                 "script": script_fingerprint(self.command),
                 "hash_seed": self.hash_seed,
+                "code_hash": self.code_hash,
             },
         )
 

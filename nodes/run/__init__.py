@@ -14,6 +14,7 @@ the run of a script. Start reading at `settings`, and then read `session`.
     auto_resume     decides whether ``--resume auto`` starts a run, resumes it, or finds it finished
     options         converts between command-line options and settings
     remote_output   keeps a run's directory in an object store
+    cache           a machine's size-bounded cache of datasets and of projects' snapshots
     locations       the names of a run's input files, and the parsing of paths
     advice          tells the user where the time went
     progress_bar    shows the progress of a slow stage outside training
@@ -27,6 +28,13 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from nodes.run.advice import check_rounds
     from nodes.run.auto_resume import AUTO, finished_result, resume_source
+    from nodes.run.cache import (
+        NESTED_SIZE_FILE,
+        TEMPORARY_PREFIX,
+        Cache,
+        Reservation,
+        private_cache,
+    )
     from nodes.run.joined import existing_cluster
     from nodes.run.launched import LaunchedPeers, driver_config, new_cluster
     from nodes.run.locations import (

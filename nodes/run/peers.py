@@ -206,8 +206,7 @@ def plan_peers(
         threads = settings.device.cores or max(len(cores), 1)
         variables = environment(threads)
         if script:
-            own = to_options({"--run": run, "--directory": None if local else Path.cwd()})
-            own += ["--", *script]
+            own = ["--run", run, "--", *script]
             variables |= dict.fromkeys(SCRIPT_THREAD_VARIABLES, str(threads))
             variables |= visible[index] if visible else {}
         else:

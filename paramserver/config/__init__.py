@@ -96,6 +96,7 @@ if TYPE_CHECKING:
         ZooKeeperConfig,
         expand_path,
         field_error,
+        parse_size,
         reject_credentials,
     )
     from paramserver.config.spec.clipping import clip_factor, global_norm

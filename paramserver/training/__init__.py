@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from paramserver.training.blobs.batches import BatchServer, split_batch, transfer_in_batches
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router
     from paramserver.training.detached.client import StoredRuns, connect_stored_runs

@@ -14,13 +14,13 @@ import pytest
 
 import paramserver
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.remote.mirror import Mirror, local_path
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli.model import predict
 from nodes.errors import DataError
+from nodes.run.cache import Cache
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import NotReady, UserError

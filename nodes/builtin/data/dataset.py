@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.data.blocks.order import EpochOrder
 from nodes.builtin.data.blocks.split import Split
@@ -20,6 +19,7 @@ from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import Schema
+from nodes.run import Cache
 from paramserver.base import Floats, pluralize
 
 PIXEL_SCALE = 1.0 / 255.0

@@ -8,14 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes.builtin.data.blocks.cache import private_cache
 from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.driver.library import Runner
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.worker.backend import RecipeBackend
-from nodes.run import Peers, driver_config, flatten
+from nodes.run import Peers, driver_config, flatten, private_cache
 from paramserver.base import new_identity, suppress_echo
 from paramserver.errors import ConfigurationError
 from paramserver.monitor import RunPage

@@ -21,7 +21,6 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data import Dataset, IdBatch
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.plan import Pretraining
@@ -29,6 +28,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
+from nodes.run import Cache
 from paramserver.base import Floats, aligned
 from paramserver.config import DeviceConfig, Ids, parse_strict
 from paramserver_kernels import verify

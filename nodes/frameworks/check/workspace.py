@@ -12,11 +12,11 @@ import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from nodes.frameworks.project.selection import is_environment
 from paramserver.errors import NotReady, UserError
 
 MAX_BYTES = 4 << 30
 MAX_FILES = 100_000
-ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 
 
 def absolute(path: str | Path) -> Path:
@@ -134,8 +134,7 @@ class Workspace:
 
 
 def _belongs_to_tool(directory: Path) -> bool:
-    is_environment = any(os.path.exists(directory / name) for name in ENVIRONMENT_MARKERS)
-    return is_environment or directory.name == ".git"
+    return is_environment(directory) or directory.name == ".git"
 
 
 def _version(path: Path) -> tuple[int, ...]:

@@ -6,5 +6,6 @@ reports. Starting the cluster and driving the run are inherited from `nodes.run.
 - `session` leads a run from the start of its workers to the end of the script. Start reading there.
 - `service` answers the workers' reports, and waits for the workers before and after training.
 - `states` receives the script's state from the main worker, and serves it to joining workers.
+- `project` takes the snapshot of the user's files.
 - `roster` tracks the state of each worker, and decides whose output is shown. It does no I/O.
 """

@@ -9,13 +9,16 @@ import shlex
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import Description
+from nodes.frameworks.driver.project import DriverProject
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import Line, ScriptEnd, ScriptSetup
+from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.settings import (
     LISTENER_KEYS,
     ScriptConfig,
@@ -48,10 +51,10 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.monitor import RunPage
-from paramserver.peer import BootstrapInfo, Peer
+from paramserver.peer import BootstrapInfo, Peer, Supervisor
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
-from paramserver.training import EVENTS_FILE, Driver, EventStream, Plan
+from paramserver.training import EVENTS_FILE, RUNS, Driver, EventStream, Plan
 
 log = logging.getLogger(__name__)
 
@@ -76,8 +79,6 @@ class ScriptSession(Session[ScriptTask]):
             NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
         self._config, self._script, self._show = config, script, show
-        if config.launch.on != "kubernetes":  # a pod has its image
-            ScriptCommand.parse(script).require_file()
         if (saved := self._checkpoint) is not None and STATE_FILE not in saved.manifest.opaque:
             raise BadCheckpoint(f"checkpoint {saved.directory} has no {STATE_FILE}")
         self._hash_seed = hash_seed(saved)
@@ -101,18 +102,36 @@ class ScriptSession(Session[ScriptTask]):
             "script_hash": script_hash(script),
             **config.dump(),
         }
+        self._project = self._take_project()
         plan = partial(
             plan_peers, run=self.result.run, directory=self.directory, script=script, join=join
         )
         peers = self._place(config, plan, script=ScriptCommand.parse(script).find())
+        options = self._project.worker_options if self._project is not None else []
         commands = {
             name: replace(one, environment={**one.environment, "PYTHONHASHSEED": self._hash_seed})
             for name, one in peers.job.commands.items()
         }
+        for name in peers.workers:
+            arguments = tuple(commands[name].with_options(*options))
+            commands[name] = replace(commands[name], arguments=arguments)
         peers = replace(peers, job=replace(peers.job, commands=commands))
         self._connect(peers)
         if not (self.directory / EVENTS_FILE).exists():
             self.track_file(self.directory / EVENTS_FILE)
+
+    def _take_project(self) -> DriverProject | None:
+        """Take the project's snapshot, unless only the pods' image has the script."""
+        config = self._config
+        if config.launch.on == "kubernetes" and ScriptCommand.parse(self._script).find() is None:
+            return None
+        if self._joined and not config.works_in_place:
+            raise UserError("project.in_place: with --join or --zookeeper, workers work in place")
+        if self._remote is not None:  # whose local directory is temporary
+            output = RUNS / self.result.run
+            return DriverProject(config, self._script, output, output)
+        resumed = self._checkpoint.home if self._checkpoint is not None else None
+        return DriverProject(config, self._script, self.directory, resumed)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         config, result, launch = self._config, self.result, self._launched
@@ -139,7 +158,8 @@ class ScriptSession(Session[ScriptTask]):
                 roster, setup, peer, peers.supervisor, launched, self._show, self._progress
             )
             page.waits_for = lambda: peers.supervisor.waits_for or "the script to call prepare()"
-            async with peers.running(result):
+            files = self._serve_project(peer, states.folder / "files")
+            async with peers.running(result), self._awaiting_files(files, peers.supervisor):
                 end = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
                 try:
                     description = await service.wait_for_description(launch.peers.min_workers)
@@ -158,6 +178,53 @@ class ScriptSession(Session[ScriptTask]):
                 finally:
                     await service.dismiss(end)
 
+    def _serve_project(self, peer: Peer, folder: Path) -> ProjectService | None:
+        if self._project is None:
+            return None
+        service = ProjectService(
+            self._project.snapshot,
+            self._project.destination,
+            folder,
+            lambda: self._driver.spec.attempt if self._driver is not None else None,
+            self._config.cluster.timeout,
+        )
+        peer.requests.add(service.handlers)
+        return service
+
+    @contextlib.asynccontextmanager
+    async def _awaiting_files(
+        self, files: ProjectService | None, supervisor: Supervisor
+    ) -> AsyncIterator[None]:
+        """Wait for the main worker's last files after the block, unless that is cancelled.
+
+        Raises:
+            TryAgain: The script has completed, but some of its files have not arrived.
+        """
+        if files is None:
+            yield
+            return
+
+        async def wait(*, is_required: bool) -> None:
+            cluster = self._config.cluster
+            patience = cluster.recovery_timeout if is_required else cluster.timeout
+            loss = await files.wait_for_last_files(
+                lambda name: name not in supervisor.gone, patience
+            )
+            if loss is not None and is_required:
+                raise TryAgain(loss)
+            if loss is not None:
+                echo(f"warning: {loss}")
+
+        try:
+            yield
+        except ParamserverError:
+            await wait(is_required=False)
+            raise
+        else:
+            await wait(is_required=self.result.status == "done" and files.has_ended)
+        finally:
+            await files.close()
+
     @contextlib.asynccontextmanager
     async def _cluster(self, page: RunPage) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
         config, run = self._config, self.result.run
@@ -173,7 +240,12 @@ class ScriptSession(Session[ScriptTask]):
         """Plan the run of the script that the workers have described, and print a summary."""
         config, checkpoint, run = self._config, self._checkpoint, self.result.run
         resumed = checkpoint.spec if checkpoint is not None else None
-        task = ScriptTask(description, config, self._script, self._hash_seed, resumed)
+        code = self._project.snapshot.manifest.code_hash() if self._project is not None else None
+        if resumed is not None and resumed.recipe.get("code_hash") != code:
+            echo(
+                "the project's code has changed since the checkpoint: continuing with the new code"
+            )
+        task = ScriptTask(description, config, self._script, self._hash_seed, resumed, code)
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         task.spec(run, workers, None)  # raises for microbatches that do not fit the script
@@ -208,7 +280,9 @@ class ScriptSession(Session[ScriptTask]):
     def _resume_options(self) -> tuple[str, ...]:
         keys = non_default_keys("cluster", self._config.cluster)
         listener = {name: keys.get(name) for name in (f"cluster.{key}" for key in LISTENER_KEYS)}
-        return (*resume_options(self._config, self._join), *to_options(listener))
+        project = non_default_keys("project", self._config.project)
+        paths = {f"--{key}": project.pop(f"project.{key}", None) for key in ("include", "exclude")}
+        return (*resume_options(self._config, self._join), *to_options(listener | paths | project))
 
     def _invitation(self, peer: Peer) -> str:
         """Return the text that tells the user where and how to start another worker."""

@@ -7,6 +7,7 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 - `cluster_group` passes the script's calls to the replica on the peer's thread.
 - `peer` runs the peer, and reports to the driver through `link`, which also carries state files.
 - `membership` finds the cluster, and `restart` executes the process again.
+- `project` gives the script the project's snapshot, and `parent` returns its files after its exit.
 - `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a
   script that trains without joining.
 - `torchrun` explains the failure of a script that was written for that launcher.

@@ -166,6 +166,9 @@ class ClusterGroup:
         assert self._save is not None
         if self._start is not None:
             raise UserError("the script has ended before the loop in which its state was saved")
+        # Once the others know that the main worker has got here, they finish the run without it.
+        self._worker.project.capture()
+        self._call(partial(self._worker.project.upload, "ended"))
         self._call(self._replica.end)
         self._publish(self._save)
 
@@ -174,6 +177,7 @@ class ClusterGroup:
             save(file := self._worker.files.new())
         except OSError as error:
             raise NotReady(f"cannot save the script's state: {error}") from None
+        self._worker.project.capture()
         if not self.is_main:  # the state may be for a main worker, whose output begins here
             self._call(self._worker.send_output)
         self._call(partial(self._replica.saved, file))
@@ -258,7 +262,9 @@ class ClusterGroup:
             try:
                 if self._error is not None:
                     raise self._error
-                result.set_result(await work())
+                value = await work()
+                await worker.follow_role()
+                result.set_result(value)
             except Exception as error:
                 result.set_exception(error)
 

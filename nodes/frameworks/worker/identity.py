@@ -11,7 +11,7 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from types import ModuleType
@@ -33,9 +33,13 @@ class UserCode:
     Args:
         command: The script and its arguments.
         script: The absolute path of the script's file, whose executed text is in `linecache`.
+        read: Returns the content of a file, as a new process of this worker would execute it.
     """
 
-    def __init__(self, command: ScriptCommand, script: Path) -> None:
+    def __init__(
+        self, command: ScriptCommand, script: Path, read: Callable[[Path], bytes] = Path.read_bytes
+    ) -> None:
+        self._read = read
         self._arguments = command.arguments
         self._script = script
         self._package = command.target.partition(".")[0] if command.is_module else None
@@ -49,7 +53,7 @@ class UserCode:
         modules = {"__main__": Digest(label=self._script.name, hash=_hash(text))}
         self._files = {self._script: modules["__main__"]}
         for name, file in islice(self._user_modules(), MAX_MODULES - 1):
-            if (content := _hash_file(file)) is not None:
+            if (content := _hash_file(file, self._read)) is not None:
                 depth = name.count(".") + (2 if file.stem == "__init__" else 1)
                 label = "/".join(file.parts[-depth:])[-MAX_NAME_CHARS:]
                 modules[name] = self._files[file] = Digest(label=label, hash=content)
@@ -64,7 +68,7 @@ class UserCode:
     def describe_edit(self) -> str | None:
         """Name a file that has changed since `identify`, so that a new process would be refused."""
         for file, digest in self._files.items():
-            if _hash_file(file) != digest.hash:
+            if _hash_file(file, self._read) != digest.hash:
                 return f"{digest.label} has changed since the run started"
         return None
 
@@ -108,10 +112,10 @@ def _hash(text: str) -> str:
     return content_hash(text.rstrip("\n").encode(errors="backslashreplace"))[:16]
 
 
-def _hash_file(file: Path) -> str | None:
+def _hash_file(file: Path, read: Callable[[Path], bytes]) -> str | None:
     """Return the hash of a source file's text, whatever its line endings; None if it is unreadable."""
     try:
-        return _hash(importlib.util.decode_source(file.read_bytes()))
+        return _hash(importlib.util.decode_source(read(file)))
     except (OSError, SyntaxError, UnicodeError):
         return None
 

@@ -7,6 +7,7 @@ import contextlib
 import os
 import secrets
 import tempfile
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
@@ -22,8 +23,9 @@ from nodes.frameworks.messages import (
     ScriptSetup,
     StatePiece,
 )
+from nodes.frameworks.project.messages import PutBatch, ReturnFiles
 from paramserver.base import POLL_INTERVAL, Backoff, PauseAwareClock, content_hash
-from paramserver.config import RunSpec
+from paramserver.config import ClusterConfig, RunSpec
 from paramserver.errors import (
     BadMessage,
     NotReady,
@@ -33,10 +35,55 @@ from paramserver.errors import (
     Unsupported,
 )
 from paramserver.peer import Peer
-from paramserver.rpc import RequestMessage
+from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.training import SavedState, link
+from paramserver.training.blobs.messages import FetchBatch
 
 A = TypeVar("A")
+
+
+@dataclass(frozen=True, slots=True)
+class DriverConnection:
+    """Sends requests through ``pool`` to the driver of ``run``, which listens at ``address``."""
+
+    pool: ConnectionPool
+    cluster: ClusterConfig
+    address: str
+    run: str | None
+
+    async def request(
+        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
+    ) -> A:
+        """Send a request until the driver replies, and return the reply.
+
+        Raises:
+            TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
+        """
+        loop = asyncio.get_running_loop()
+        cluster, backoff = self.cluster, Backoff()
+        started = loop.time()
+        clock = PauseAwareClock(started, 2 * cluster.timeout)
+        while True:
+            try:
+                return await self.pool.request(
+                    self.address,
+                    message,
+                    [body] if body else (),
+                    timeout=cluster.timeout,
+                    into=[into] if into is not None else None,
+                )
+            except (RequestFailed, NotReady, Unsupported) as error:
+                if isinstance(error, StorageFailed):
+                    raise
+                driver = f"the driver of run {self.run} at {self.address}"
+                refused = isinstance(error.__cause__, ConnectionRefusedError)
+                if refused or isinstance(error, Unsupported):
+                    raise TryAgain(f"{driver} has exited") from None
+                if clock.read(loop.time()) - started > cluster.recovery_timeout:
+                    raise TryAgain(
+                        f"{driver} was unreachable for {cluster.recovery_timeout:g} s: {error}"
+                    ) from None
+            await backoff.sleep()
 
 
 class DriverLink:
@@ -90,38 +137,11 @@ class DriverLink:
     async def request(
         self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
     ) -> A:
-        """Send a request until the driver replies, and return the reply.
-
-        Raises:
-            TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
-        """
-        pool = (
-            self._peer.blob_pool if isinstance(message, PutState | FetchState) else self._peer.pool
-        )
-        cluster, backoff = self._cluster, Backoff()
-        started = self._loop.time()
-        clock = PauseAwareClock(started, 2 * cluster.timeout)
-        while True:
-            try:
-                return await pool.request(
-                    self._address,
-                    message,
-                    [body] if body else (),
-                    timeout=cluster.timeout,
-                    into=[into] if into is not None else None,
-                )
-            except (RequestFailed, NotReady, Unsupported) as error:
-                if isinstance(error, StorageFailed):
-                    raise
-                driver = f"the driver of run {self.run} at {self._address}"
-                refused = isinstance(error.__cause__, ConnectionRefusedError)
-                if refused or isinstance(error, Unsupported):
-                    raise TryAgain(f"{driver} has exited") from None
-                if clock.read(self._loop.time()) - started > cluster.recovery_timeout:
-                    raise TryAgain(
-                        f"{driver} was unreachable for {cluster.recovery_timeout:g} s: {error}"
-                    ) from None
-            await backoff.sleep()
+        """See `DriverConnection.request`."""
+        is_file = isinstance(message, PutState | FetchState | FetchBatch | PutBatch | ReturnFiles)
+        pool = self._peer.blob_pool if is_file else self._peer.pool
+        driver = DriverConnection(pool, self._cluster, self._address, self.run)
+        return await driver.request(message, body, into)
 
 
 class WorkerFiles:
@@ -155,10 +175,15 @@ class WorkerFiles:
 
 @dataclass(frozen=True, slots=True)
 class DriverStore:
-    """The `StateStore` of the attempt ``spec``; see `nodes.frameworks.driver.states`."""
+    """The `StateStore` of the attempt ``spec``; see `nodes.frameworks.driver.states`.
+
+    ``return_outputs`` returns once the driver has the files that the script wrote before its last
+    state. A run that resumes from that state would not write them again.
+    """
 
     driver: DriverLink
     files: WorkerFiles
+    return_outputs: Callable[[], Awaitable[None]]
     spec: RunSpec
 
     async def _poll(self, message: PublishState | FetchState) -> StatePiece:
@@ -177,6 +202,8 @@ class DriverStore:
                     await self.driver.request(
                         PutState(name, offset, xxh3_64_intdigest(piece)), piece
                     )
+            if state.checkpoint:
+                await self.return_outputs()
             await self._poll(PublishState(self.spec.attempt, name, size, state.step, *purposes))
         except OSError as error:
             raise NotReady(f"cannot read the script's state: {error}") from None

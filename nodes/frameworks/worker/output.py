@@ -87,6 +87,10 @@ class Output:
             else:
                 rows[-1] = (rows[-1] + piece)[-MAX_LINE_CHARS:]
 
+    def show_status(self, text: str) -> None:
+        """Show ``text`` in the place of a progress bar, before the script has started."""
+        self._rows["stderr"] = [text.encode()]
+
     def _queue(self, stream: Stream, text: str) -> None:
         full = self._written_chars - self._taken_chars > MAX_QUEUED_CHARS
         if full or len(self._lines) >= MAX_QUEUED_LINES:

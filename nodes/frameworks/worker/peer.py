@@ -18,10 +18,12 @@ from functools import partial
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDirective, ScriptEnd
+from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.worker.link import DriverLink, DriverStore, WorkerFiles
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.output import Output
+from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
@@ -48,6 +50,7 @@ class WorkerPeer:
     Args:
         membership: The settings with which the peer joins the cluster.
         restarter: Executes the process again.
+        project: The files that the script executes and writes.
 
     Attributes:
         name: The worker's name.
@@ -61,7 +64,10 @@ class WorkerPeer:
         files: The worker's files; valid once `start` has returned.
     """
 
-    def __init__(self, membership: Membership, restarter: Restarter) -> None:
+    def __init__(
+        self, membership: Membership, restarter: Restarter, project: WorkerProject
+    ) -> None:
+        self.project = project
         self._membership, self._restarter = membership, restarter
         self.name = membership.me.name
         self.output = Output()
@@ -74,6 +80,7 @@ class WorkerPeer:
         self._replica: ScriptReplica | None = None
         self._end: ScriptEnd | None = None
         self._ended = False
+        self._has_signed_off = False  # the driver has answered the last report
         self._leave_code: int | None = None
         self._restart_with: dict[str, str] | None = None  # the new process's further variables
         self._reports = 0
@@ -117,6 +124,8 @@ class WorkerPeer:
         cluster, reports = self._membership.config.cluster, -1
         while self._thread.is_alive() and reports != (reports := self._reports):
             self._thread.join(cluster.recovery_timeout + 2 * cluster.timeout)
+        if self._has_signed_off:
+            self.project.hand_over()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` on the peer's event loop, unless that has closed."""
@@ -176,10 +185,15 @@ class WorkerPeer:
         self._wake.set()
         await self._accepted.wait()
         replica = self._replica = await self._role.join(
-            partial(DriverStore, self._link, self.files)
+            partial(DriverStore, self._link, self.files, self.project.upload)
         )
         self._wake.set()
         return replica
+
+    async def follow_role(self) -> None:
+        """If this worker has just become the main one, wait for the files of its predecessors."""
+        if self._replica is not None:
+            await self.project.follow_role(self._replica)
 
     def _main(self) -> None:
         try:
@@ -217,12 +231,14 @@ class WorkerPeer:
                     await self._connect(peer, run)
                     try:
                         await self._report(peer, group, tasks)
+                        self._has_signed_off = True
                     except ParamserverError as error:
                         # Stopping the peer ends the replica too, with a less specific reason.
                         self._dismiss(ScriptEnd(error.exit_code, str(error)))
                         raise
                     finally:
                         self.files.clear()
+                        await self.project.close()
                 for task in tasks:
                     task.cancel()
         except BaseExceptionGroup as errors:
@@ -238,6 +254,9 @@ class WorkerPeer:
         self._restarter.run, self._role.scope = setup.run, WorkerScope(SCRIPT_TASK, setup.run)
         self.settings = ScriptConfig.model_validate_json(setup.settings)
         self.files = WorkerFiles(setup, peer.me.name)
+        self.project.connect(ProjectClient(self._link.request))
+        if self.project.copy is not None:  # a new copy lacks what `host_first` has prepared
+            self.files.lock = self.project.copy.folder / self.files.lock.name
         if os.environ.get("PYTHONHASHSEED") != setup.hash_seed:
             self._restart_with = {"PYTHONHASHSEED": setup.hash_seed}
             return

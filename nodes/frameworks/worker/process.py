@@ -5,8 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import importlib.util
-import io
-import linecache
 import logging
 import os
 import signal
@@ -23,17 +21,20 @@ from nodes.errors import NotAdmitted
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
+from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.parent import fork_worker
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
+from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
 from nodes.frameworks.worker.setup import set_up
 from nodes.frameworks.worker.torchrun import explain_torchrun
 from paramserver.base import TERMINATION_SIGNALS, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
-from paramserver.errors import NotReady, UserError
+from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver_kernels.operating_system import die_with_parent
 
 MAX_ERROR_CHARS = 16_000
@@ -47,6 +48,7 @@ def run_script(
     membership: Membership,
     restarter: Restarter,
     command: ScriptCommand,
+    project: WorkerProject,
     create_group: Callable[[WorkerPeer], ClusterGroup],
 ) -> int:
     """Join a run, execute a script as ``python`` would, and return the exit code.
@@ -56,20 +58,27 @@ def run_script(
     Raises:
         ParamserverError: The run cannot be joined.
     """
+    if project.copy is not None and not restarter.has_restarted:
+        fork_worker(project.copy, membership, restarter)
     use_private_jitter()
-    worker = WorkerPeer(membership, restarter)
+    worker = WorkerPeer(membership, restarter, project)
     run = worker.start()
     echo(f"{membership.me.name} is starting the script for run {run}")
     group = create_group(worker)
     process = _Process(worker, group, command.target)
-    if (file := command.find()) is None:
-        error = (
-            f"{command.target} does not exist on {socket.gethostname()}: put it on a shared file "
-            "system, into the image, or into the job's working directory"
+    _remove_current_directory()
+    try:
+        local, file = project.enter(
+            command, worker.output.show_status, membership.config.cluster.recovery_timeout
         )
-        return process.fail(ScriptEnd(NotReady.exit_code, error))
-    sys.argv = [str(file) if command.is_module else command.target, *command.arguments]
-    _add_to_path(Path.cwd() if command.is_module else file.resolve().parent)
+    except ParamserverError as error:
+        return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
+    worker.output.show_status("")
+    if file is None:
+        missing = f"{command.target} does not exist on {socket.gethostname()}: install it there"
+        return process.fail(ScriptEnd(NotReady.exit_code, missing))
+    sys.argv = [str(file) if local.is_module else local.target, *local.arguments]
+    sys.path.insert(0, str(Path.cwd() if local.is_module else file.resolve().parent))
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     worker.output.install()
@@ -81,16 +90,12 @@ def run_script(
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = path = os.path.abspath(file)
-    group.code = UserCode(command, Path(path))
+    group.code = UserCode(command, Path(path), project.read_source)
     set_up(group)
     try:
         if command.is_module:
             _import_package(main, command.target)
-        source = Path(path).read_bytes()
-        # The user may edit the file during the run. An entry without a time is never read again.
-        lines = io.StringIO(importlib.util.decode_source(source)).readlines()
-        linecache.cache[path] = len(source), None, lines, path
-        exec(compile(source, path, "exec", dont_inherit=True), vars(main))
+        exec(compile_source(project.read_source(Path(path)), path), vars(main))
     except BaseException as error:
         return process.conclude(error)
     return process.conclude(None)
@@ -111,11 +116,11 @@ def _import_package(main: ModuleType, name: str) -> None:
     main.__loader__ = spec.loader
 
 
-def _add_to_path(directory: Path) -> None:
-    """Put a script's directory first on ``sys.path``, where ``python -m`` puts the current one."""
+def _remove_current_directory() -> None:
+    """Remove the entry that ``python -m`` has put first on ``sys.path``, which is not the script's."""
     # With -P or PYTHONSAFEPATH it puts nothing there, so the first entry is from PYTHONPATH.
-    implicit = not sys.flags.safe_path and sys.path[0] in ("", os.getcwd())
-    sys.path[: int(implicit)] = [str(directory)]
+    if not sys.flags.safe_path and sys.path[0] in ("", os.getcwd()):
+        del sys.path[0]
 
 
 class _Process:
@@ -195,6 +200,7 @@ class _Process:
             return 0
         if worker.dismissal is None and self._signal is None:
             end = describe_end(error, self._script, joined=self._group.joined)
+            end = end._replace(error=worker.project.explain(end.error))
             return self.fail(end, differs=isinstance(error, NotAdmitted))
         worker.end(None)
         if self._signal is not None:

@@ -30,6 +30,7 @@ class Restarter:
         run: Its run.
         bootstrap: What its launcher had sent, if it has one.
         is_deferred: True if it must join at the start of an epoch.
+        has_restarted: True if there was a previous execution.
     """
 
     def __init__(self) -> None:
@@ -37,6 +38,7 @@ class Restarter:
         self.run: str | None = None
         self.bootstrap: BootstrapInfo | None = None
         self.is_deferred = False
+        self.has_restarted = VARIABLE in os.environ
         if (descriptor := os.environ.pop(VARIABLE, None)) is not None:
             with open(int(descriptor), "rb") as file:
                 inherited = json.load(file)

@@ -13,12 +13,16 @@ CHUNK_SIZE = 1 << 20
 MAX_BLOB_SIZE = 1 << 30
 MAX_PENDING_CHUNKS = 4096
 """Maximum number of chunks that a relay is waiting for."""
+MAX_BATCH_SIZE = 4 << 20
+MAX_BATCH_BLOBS = 512
+
+BlobDigest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
 
 class Chunk(NamedTuple):
     """A byte range of the blob with this content hash. An empty range asks for the blob's size."""
 
-    digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+    digest: BlobDigest
     offset: Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
     length: Annotated[int, Field(ge=0, le=CHUNK_SIZE)]
 
@@ -91,3 +95,20 @@ class UploadChunk(RequestMessage[UploadChunkReply]):
     chunk: Chunk
     size: Size
     error: Annotated[str, Field(max_length=2000)] | None = None
+
+
+class Blob(NamedTuple):
+    """A blob that fits into a batch: its content hash, and its size in bytes."""
+
+    digest: BlobDigest
+    size: Annotated[int, Field(ge=0, le=MAX_BATCH_SIZE)]
+
+
+Batch = Annotated[list[Blob], Field(max_length=MAX_BATCH_BLOBS)]
+
+
+@message(215)
+class FetchBatch(RequestMessage[ChunkReply]):
+    """Read whole blobs from a driver. The reply's body has one after the other."""
+
+    blobs: Batch

@@ -87,6 +87,11 @@ class ScriptReplica:
         return self._session.acts_as_main
 
     @property
+    def role_generation(self) -> int:
+        """The generation of the newest known plan. A later main worker starts with a higher one."""
+        return self._session.latest.generation
+
+    @property
     def speaks(self) -> bool:
         """True if the user is to see this worker's output: the main worker's, or else the oldest's."""
         session = self._session

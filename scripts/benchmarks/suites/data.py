@@ -17,7 +17,7 @@ import numpy as np
 import psutil
 from numpy.lib import format as npy
 
-from nodes.builtin.data.blocks.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
+from nodes.run.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.comparison import Contender, compare

@@ -322,21 +322,26 @@ print("the end")
 """
 
 
-def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
+def test_a_pytorch_script_that_the_nodes_cannot_read_trains_and_survives_a_kill(
     manager: RayManager, tmp_path: Path
 ) -> None:
     torch = pytest.importorskip("torch")
     gate = Gate(tmp_path / "gate", 6)
-    script = tmp_path / "train.py"  # the actors inherit neither this directory nor its variables
-    script.write_text(
+    # Only the driver's mount namespace has the project in its working directory.
+    project, mount = tmp_path / "project", tmp_path / "mount"
+    project.mkdir()
+    mount.mkdir()
+    enter = f'mount --bind {project} {mount} && cd {mount} && exec "$@"'
+    prefix = [*manager.sandbox.prefix, "unshare", "--mount", "sh", "-c", enter, "sh"]
+    (project / "setting.py").write_text(PYTORCH_SETUP)
+    (project / "train.py").write_text(  # the actors do not inherit the driver's variables
         f"import os, sys\nos.environ.update({gate.env!r})\nsys.path.append({str(ROOT)!r})\n"
-        f"{PYTORCH_SETUP}{PYTORCH_LOOP}"
+        f"assert not os.listdir({str(mount)!r})\nfrom setting import *\n{PYTORCH_LOOP}"
     )
     options = ("--json", "--on", "ray", "--workers", "2", "--output", "out")
     command = ("paramserver", "run", *options, "train.py")
-    with Running(
-        *command, cwd=tmp_path, prefix=manager.sandbox.prefix, **manager.environment
-    ) as running:
+    variables = {**manager.environment, "PARAMSERVER_CACHE_DIR": str(mount / "cache")}
+    with Running(*command, cwd=tmp_path, prefix=prefix, **variables) as running:
         running.wait_until(lambda: bool(gate.arrived()), START_TIMEOUT)
         manager.sandbox.peers()["worker-1"].kill()
         running.wait_until(lambda: "restarting it" in running.stderr, START_TIMEOUT)
@@ -350,5 +355,5 @@ def test_a_pytorch_script_trains_on_actors_and_survives_a_kill(
         plain["optimizer"].zero_grad()
         plain["mse_loss"](plain["model"](x), y).backward()
         plain["optimizer"].step()
-    torch.testing.assert_close(torch.load(tmp_path / "final.pt"), plain["model"].state_dict())
+    torch.testing.assert_close(torch.load(project / "final.pt"), plain["model"].state_dict())
     wait_for(lambda: not manager.leftovers(), manager.leftovers, CLEANUP_TIMEOUT)

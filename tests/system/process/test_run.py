@@ -106,16 +106,16 @@ def test_the_run_goes_on_although_the_main_workers_successor_is_turned_away(home
     assert (home / "log").read_text().endswith(f"end {saving.EPOCHS * saving.STEPS_PER_EPOCH}\n")
 
 
-@pytest.mark.long  # tests/unit/nodes/frameworks/test_identity.py compares the code
-def test_a_replacement_is_turned_away_after_the_script_was_edited(home: Path) -> None:
+@pytest.mark.long  # tests/unit/nodes/frameworks/project/test_snapshot.py imports edited modules
+def test_a_replacement_executes_the_snapshot_after_the_script_was_edited(home: Path) -> None:
     (home / "slow").touch()
     with start(home, "--workers=2", "--output=out", "code/fit.py") as running:
         advance(running, home, 2)
         with (home / "code/fit.py").open("a") as file:
-            file.write("RATE = 1\n")
+            file.write("syntax error\n")
         workers = {running.children()[name] for name in ("worker-0", "worker-1")}
         os.kill((workers - {main_worker(home)}).pop(), signal.SIGKILL)
-        running.wait_until(lambda: "another version of fit.py" in running.stderr)
+        advance(running, home, 3)
         (home / "slow").unlink()
         assert running.finish()[0] == 0, running.stderr
     assert_trained(home)

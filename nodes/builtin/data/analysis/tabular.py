@@ -12,7 +12,6 @@ import pyarrow.compute as pc
 
 from nodes.builtin.data.analysis.leaks import Leak, find_leaks
 from nodes.builtin.data.analysis.report import BINS, Analysis, ColumnSummary
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.config import DataConfig, drop_columns_option
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
@@ -29,7 +28,7 @@ from nodes.builtin.data.tabular.selection import choose_features, find_labels
 from nodes.builtin.data.tabular.split_leaks import find_split_leak
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
-from nodes.run import Progress
+from nodes.run import Cache, Progress
 from paramserver.base import Doubles, pluralize
 
 SAMPLE_ROWS = 50_000

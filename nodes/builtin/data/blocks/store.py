@@ -14,9 +14,9 @@ from pathlib import Path
 import xxhash
 
 from nodes.builtin.data.blocks.block import Block
-from nodes.builtin.data.blocks.cache import Cache, Reservation
 from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
 from nodes.errors import DataError
+from nodes.run import Cache, Reservation
 from paramserver.base import content_hash
 from paramserver.checkpoint import view_tensors
 from paramserver_kernels.device.cache import write_atomic

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import xxhash
 
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import FORMAT
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.errors import DataError
+from nodes.run import Cache
 from paramserver.base import content_hash, echo, record_echo, suppress_echo
 
 MAX_HASHED_BYTES = 16 << 20

@@ -15,7 +15,6 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.blocks.block import Block
-from nodes.builtin.data.blocks.cache import Cache, Reservation
 from nodes.builtin.data.blocks.manifest import (
     SPLITS,
     BlockInfo,
@@ -34,7 +33,7 @@ from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Progress
+from nodes.run import Cache, Progress, Reservation
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver_kernels.device.cache import write_atomic

@@ -16,10 +16,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
-from nodes.builtin.data.blocks.cache import NESTED_SIZE_FILE, Cache
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
 from nodes.errors import DataError
-from nodes.run import REDRAW_INTERVAL, Progress
+from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, Progress
 from paramserver.base import content_hash, replace_in_echo
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
 from paramserver_kernels.operating_system import sync_to_disk

@@ -17,7 +17,6 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import SplitName
 from nodes.builtin.data.config import DataConfig, dataset_name
 from nodes.builtin.data.dataset import PIXEL_SCALE, Dataset
@@ -63,7 +62,7 @@ from nodes.builtin.data.tabular.split_leaks import (
     splits_at_random,
 )
 from nodes.errors import DataError
-from nodes.run import FIT_SAMPLE_STREAM, Progress, random_words
+from nodes.run import FIT_SAMPLE_STREAM, Cache, Progress, random_words
 from paramserver.base import Doubles, Floats, echo, suppress_echo
 
 SAMPLE_ROWS = 200_000

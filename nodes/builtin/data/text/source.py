@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data.arrays.source import scaled_chunks
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import SPLITS
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
@@ -25,7 +24,7 @@ from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
-from nodes.run import Progress
+from nodes.run import Cache, Progress
 
 DEFAULT_CONTEXT_LENGTH = 64
 """The default of `data.context_length`, in characters."""

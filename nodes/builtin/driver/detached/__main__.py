@@ -17,7 +17,6 @@ from pathlib import Path
 import numpy as np
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.blocks.manifest import Manifest
 from nodes.builtin.driver.detached.submitting import (
     DATA_PREFIX,
@@ -29,7 +28,7 @@ from nodes.builtin.driver.detached.submitting import (
 from nodes.builtin.driver.detached.successor import SuccessorSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
-from nodes.run import RECIPE_FILE
+from nodes.run import RECIPE_FILE, Cache
 from paramserver.base import POLL_INTERVAL, echo, new_identity, run_loop
 from paramserver.checkpoint import open_storage
 from paramserver.cli import start_logging

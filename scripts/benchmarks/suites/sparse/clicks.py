@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from nodes.builtin.data.blocks.cache import DIRECTORY_VARIABLE
+from nodes.run.cache import DIRECTORY_VARIABLE
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.comparison import alternate

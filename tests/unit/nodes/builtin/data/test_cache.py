@@ -11,11 +11,11 @@ import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.arrays.npz import load_npz
-from nodes.builtin.data.blocks.cache import Cache
 from nodes.builtin.data.preparation import caching, writer
 from nodes.builtin.data.preparation.caching import identify_files, load_prepared
 from nodes.errors import DataError
 from nodes.run import progress_bar as progress
+from nodes.run.cache import Cache
 from paramserver.base.wording import echo
 from paramserver.errors import ConfigurationError, NotReady
 

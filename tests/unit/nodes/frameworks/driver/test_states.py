@@ -25,9 +25,14 @@ class Cluster:
     def __init__(self, service: StateService) -> None:
         self.spec, self.plan = SimpleNamespace(attempt=1, timeout=60), SimpleNamespace(resume=None)
         self.commits: list[tuple[bytes, int]] = []
+        self.returns = 0
         self.damages, self._handlers = False, collect_handlers(service)
 
+    async def return_outputs(self) -> None:
+        self.returns += 1
+
     async def commit_state(self, file: Path, step: int, outcome: object) -> None:
+        assert self.returns > len(self.commits), "the script's files arrive before its checkpoint"
         self.commits.append((await asyncio.to_thread(file.read_bytes), step))
 
     async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
@@ -50,7 +55,10 @@ async def test_a_state_is_committed_once_and_served_to_its_joiners(
         cluster: Any = Cluster(service)
         service.begin_attempt(cluster)
         setup = ScriptSetup("r", "", "0", str(service.folder) if shared else "/elsewhere")
-        main, joiner = (DriverStore(cluster, WorkerFiles(setup, n), cluster.spec) for n in "ab")
+        main, joiner = (
+            DriverStore(cluster, WorkerFiles(setup, n), cluster.return_outputs, cluster.spec)
+            for n in "ab"
+        )
 
         async def publish(step: int, generation: int) -> None:
             (file := main.files.new()).write_bytes(content)

@@ -1,10 +1,11 @@
-"""The size-bounded cache of prepared datasets, shared by all of a user's processes.
+"""The size-bounded cache of datasets and project snapshots, shared by all of a user's processes.
 
     datasets/HASH/manifest.json       HASH is the manifest's content hash
     datasets/HASH/BLOCK.safetensors   BLOCK is the block's content hash
     datasets/HASH/KEY.json            the name of a source, and the notes from preparing it
     datasets/HASH/objects/            a copy of a source in an object store; HASH covers its ETags
-    datasets/tmp-…/                   a preparation in progress, or a reader's temporary files
+    datasets/HASH/BLOB                a part of a file in the snapshot of a script's project
+    datasets/tmp-…/                   a preparation in progress, temporary files, or a working copy
     sources/KEY                       a link to that file; KEY is a hash of a source and its settings
 
 A process holds a shared lock on each directory that it uses, and eviction needs an exclusive lock. The
@@ -142,6 +143,10 @@ class Cache:
         """
         with self.writing():
             return EntryLock(self.path(digest))
+
+    def discard(self, digest: str) -> None:
+        """Delete a directory of the cache, unless a process holds it."""
+        _evict(self.path(digest))
 
     @contextlib.contextmanager
     def scratch(self) -> Iterator[Path]:

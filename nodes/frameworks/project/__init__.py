@@ -1,0 +1,20 @@
+"""Sends a script's project to its workers, and returns the files that the main worker writes.
+
+    manifest     describes files by their blobs. Start reading there.
+    store        keeps blobs in a directory
+    messages     the requests of workers to the driver
+
+On the driver:
+
+    selection    decides which files belong to the project
+    snapshot     stores these files at the start of a run
+    service      serves the snapshot, and receives the main worker's files
+    destination  puts those files into the user's directory, or diverts them
+
+On a worker:
+
+    client       fetches and uploads blobs
+    sources      imports the snapshot's modules in a worker that works in the user's directory
+    copy         the working copy that the other workers of a host share
+    outputs      finds and returns what the main worker has written in that copy
+"""

@@ -1,0 +1,88 @@
+"""A worker's requests for a project's files."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Protocol, TypeVar
+
+from nodes.frameworks.project.manifest import FileChanges, FileVersion, ProjectManifest, blob_sizes
+from nodes.frameworks.project.messages import ListProject, PutBatch, ReturnFiles, Term
+from nodes.frameworks.project.store import BlobStore
+from paramserver.base import content_hash
+from paramserver.errors import BadMessage
+from paramserver.rpc import RequestMessage
+from paramserver.training import split_batch, transfer_in_batches
+from paramserver.training.blobs.messages import Blob, FetchBatch
+
+A = TypeVar("A")
+
+
+class SendRequest(Protocol):
+    """Sends a request to the driver until that replies; see `DriverLink.request`."""
+
+    async def __call__(
+        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
+    ) -> A:
+        """Return the reply, whose body is written to ``into``."""
+
+
+class ProjectClient:
+    """The client of `ProjectService`. Its methods raise the errors of ``request``."""
+
+    def __init__(self, request: SendRequest) -> None:
+        self._request = request
+
+    async def fetch_manifest(self, digest: str) -> ProjectManifest:
+        """Return the manifest with the hash ``digest``, or raise `BadMessage`.
+
+        The digest comes from the worker's command line. So whoever has started the worker decides what
+        it executes, and not whoever answers in the driver's place.
+        """
+        text = await self._fetch_list(None)
+        if content_hash(text) != digest:
+            raise BadMessage("the driver offers other code than this worker was started for")
+        return await asyncio.to_thread(ProjectManifest.decode, text)
+
+    async def begin_term(self, term: Term) -> FileChanges:
+        """Fence the earlier main workers, and return what they have returned; may raise `Fenced`."""
+        return await asyncio.to_thread(FileChanges.decode, await self._fetch_list(term))
+
+    async def _fetch_list(self, term: Term | None) -> bytes:
+        while (reply := await self._request(ListProject(term))).pending:
+            pass
+        blobs: dict[str, memoryview] = {}
+        sizes = blob_sizes([FileVersion(reply.size, reply.blobs)])
+        await self.download(sizes, lambda content: blobs.update({content_hash(content): content}))
+        return b"".join(blobs[digest] for digest in reply.blobs)
+
+    async def download(
+        self, sizes: Mapping[str, int], keep: Callable[[memoryview], object]
+    ) -> None:
+        """Fetch and verify blobs, given as sizes by digest, and ``keep`` each on another thread."""
+
+        def unpack(batch: list[Blob], body: memoryview) -> None:
+            for content in split_batch(batch, body):
+                keep(content)
+
+        async def fetch(batch: list[Blob]) -> None:
+            body = memoryview(bytearray(sum(blob.size for blob in batch)))
+            await self._request(FetchBatch(batch), into=body)
+            await asyncio.to_thread(unpack, batch, body)
+
+        await transfer_in_batches(sizes, fetch)
+
+    async def upload(self, message: ReturnFiles, changes: FileChanges, store: BlobStore) -> None:
+        """Send ``changes`` with the blobs that the driver lacks, and wait until it has applied them."""
+
+        async def put(batch: list[Blob]) -> None:
+            body = await asyncio.to_thread(b"".join, (store.read(blob.digest) for blob in batch))
+            await self._request(PutBatch(message.term, batch), body)
+
+        sizes, text = blob_sizes(changes.files.values()), changes.encode()
+        while (reply := await self._request(message, text)).pending or reply.missing:
+            await transfer_in_batches({digest: sizes[digest] for digest in reply.missing}, put)
+
+    async def send_heartbeat(self, term: Term) -> None:
+        """Tell the driver that more files are coming."""
+        await self._request(PutBatch(term, []))

@@ -1,0 +1,203 @@
+"""Puts returned files into the user's project, unless that could destroy work or plant code."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+from nodes.frameworks.project.manifest import (
+    Document,
+    DriverPath,
+    FileVersion,
+    ProjectManifest,
+    Stamp,
+    is_code,
+    is_within,
+)
+from nodes.frameworks.project.selection import is_environment, is_run_directory
+from nodes.frameworks.project.store import BlobStore, leads_through_link
+from paramserver.base import echo, join_first, write_atomic
+from paramserver.checkpoint import MODEL_FILE
+from paramserver.errors import BadMessage, StorageFailed
+from paramserver.training import EVENTS_FILE, RESULT_FILE, link
+
+DIVERTED, REPLACED, RETURNED_FILE = "diverted", "replaced", "returned.json"
+_RUN_FILES = {
+    "checkpoints",
+    MODEL_FILE,
+    EVENTS_FILE,
+    RESULT_FILE,
+    DIVERTED,
+    REPLACED,
+    RETURNED_FILE,
+}
+_TOOL_NAMES = re.compile(
+    r"\..*|__pycache__|node_modules|.*\.(egg|dist)-info|(gnu)?makefile|dockerfile|pyvenv\.cfg"
+    r"|(pyproject|uv)\.toml|setup\.cfg|(tox|pytest)\.ini|requirements.*\.txt|(?-i:HEAD)",
+    re.IGNORECASE | re.DOTALL,
+)
+"""Matches the names of the files and directories from which common tools take commands."""
+
+
+class _Record(Document):
+    """The content of `RETURNED_FILE`: the returned ``paths``, each with the stamp that it got."""
+
+    paths: dict[DriverPath, Stamp]
+
+
+def returned_earlier(output: Path) -> dict[str, Stamp]:
+    """Return the files that the run in the directory ``output`` has returned, if they are unchanged.
+
+    A run's directory may come from someone else, who must not choose which files are sent. That person
+    cannot know their stamps.
+    """
+    try:
+        paths = _Record.decode((output / RETURNED_FILE).read_bytes()).paths
+    except (OSError, BadMessage):
+        return {}
+    existing = filter(os.path.isfile, paths)
+    return {path: paths[path] for path in existing if Stamp.of(os.lstat(path)) == paths[path]}
+
+
+class Destination:
+    """The user's project, as the place to which files are returned. Its methods block.
+
+    Args:
+        manifest: The project's snapshot.
+        output: The directory for diverted and replaced files, which is the run's own.
+        returned: The result of `returned_earlier`, if the run is resumed.
+        started_ns: The time of day at which the snapshot was taken.
+    """
+
+    def __init__(
+        self,
+        manifest: ProjectManifest,
+        output: Path,
+        returned: Mapping[str, Stamp],
+        started_ns: int,
+    ) -> None:
+        self._manifest = manifest
+        self._output = output.resolve()
+        self._started_ns = started_ns
+        self._directories = {manifest.directory, *manifest.directories}
+        self._written = dict(returned)
+        self._diverted: set[str] = set()
+        self._notes: dict[str, list[str]] = {}  # the files to which each message applies
+
+    def apply(self, files: Mapping[str, FileVersion | None], store: BlobStore) -> None:
+        """Write and delete files, and tell the user about those that were diverted or replaced.
+
+        Raises:
+            StorageFailed: A file can be written neither to the project nor to the run's directory.
+        """
+        try:
+            # Deletions come last, so that a renamed file exists at all times.
+            for path, version in sorted(files.items(), key=lambda item: item[1] is None):
+                if version is None:
+                    self._delete(path)
+                else:
+                    self._write(path, version, store)
+            if files:
+                path = str(self._output / RETURNED_FILE)
+                self._output.mkdir(parents=True, exist_ok=True)
+                write_atomic(Path(path), _Record.model_construct(paths=self._written).encode())
+        except OSError as error:
+            label = self._manifest.label(path)
+            raise StorageFailed(f"the driver cannot write {label}: {error.strerror}") from None
+        finally:
+            for note, paths in self._notes.items():
+                echo(f"{join_first([*map(self._manifest.label, paths)], 5)}: {note}")
+            self._notes.clear()
+
+    def _write(self, path: str, version: FileVersion, store: BlobStore) -> None:
+        original = self._manifest.files.get(path)
+        is_first = path not in self._written and path not in self._diverted
+        if is_first and original is not None and original.blobs == version.blobs:
+            return
+        if (objection := self._objection(path)) is None:
+            try:
+                store.export(version, path, partial(self._make_way, path))
+            except OSError as error:
+                objection = error.strerror or str(error)
+            else:
+                self._written[path] = Stamp.of(os.lstat(path))
+                return
+        store.export(version, str(self._aside(DIVERTED, path)), lambda: None)
+        if path not in self._diverted:
+            self._diverted.add(path)
+            self._note(path, f"{objection}, so the main worker's version is in", DIVERTED)
+
+    def _objection(self, path: str) -> str | None:
+        """Return why a worker may not write to ``path``, or None if it may."""
+        root = self._manifest.root
+        if not is_within(os.path.dirname(path), root):
+            return "outside the project"
+        if leads_through_link(path):
+            return "behind a symbolic link"
+        directory = Path(root)
+        for name in Path(path).relative_to(root).parts:
+            is_own = is_within(self._manifest.directory, str(directory / name))
+            if not is_own and (_TOOL_NAMES.fullmatch(name) or is_environment(directory / name)):
+                return "hidden, or read by a tool"
+            is_reserved = name.lower() in _RUN_FILES
+            if is_reserved and (directory == self._output or is_run_directory(directory)):
+                return "part of a run's directory"
+            directory /= name
+        return "code" if is_code(path) or _is_program(path) else None
+
+    def _make_way(self, path: str) -> None:
+        """Back up a file from before the run, or raise `FileExistsError` if it must stay."""
+        if not os.path.lexists(path):
+            return
+        if self._was_changed(path):
+            raise FileExistsError("changed here during the run")
+        if path not in self._written:
+            # The worker may never have seen this file, to which its script meant to append.
+            backup = self._aside(REPLACED, path)
+            backup.parent.mkdir(parents=True, exist_ok=True)
+            link(Path(path), backup)
+            self._note(path, "replaced; the version from before the run is in", REPLACED)
+
+    def _was_changed(self, path: str) -> bool:
+        status = os.lstat(path)
+        if not stat.S_ISREG(status.st_mode):
+            return True
+        if path in self._written:
+            return Stamp.of(status) != self._written[path]
+        if path in self._manifest.files:
+            return Stamp.of(status) != self._manifest.files[path].stamp
+        return status.st_ctime_ns >= self._started_ns
+
+    def _delete(self, path: str) -> None:
+        """Delete a file if this run has written it, and then the new directories that are empty."""
+        if path in self._diverted:
+            self._aside(DIVERTED, path).unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            if path in self._written and not (self._objection(path) or self._was_changed(path)):
+                os.unlink(path)
+                del self._written[path]
+                while (path := os.path.dirname(path)) not in self._directories:
+                    os.rmdir(path)
+
+    def _aside(self, folder: str, path: str) -> Path:
+        """Return a file's place in a folder of the run's directory, where git sees no repository."""
+        parts = Path(os.path.relpath(path, self._manifest.root)).parts
+        names = [f"_{name}" if name.lower() in ("..", ".git") else name for name in parts]
+        return self._output.joinpath(folder, *names)
+
+    def _note(self, path: str, text: str, folder: str) -> None:
+        place = self._manifest.label(str(self._output / folder))
+        self._notes.setdefault(f"{text} {place}", []).append(path)
+
+
+def _is_program(path: str) -> bool:
+    """Return True for an existing program. Some file systems mark every file as executable."""
+    if not (os.path.isfile(path) and os.access(path, os.R_OK | os.X_OK)):
+        return False
+    with open(path, "rb") as file:
+        return file.read(4).startswith((b"#!", b"\x7fELF"))

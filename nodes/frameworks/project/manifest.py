@@ -1,0 +1,154 @@
+"""The documents that describe a project's files. No I/O.
+
+Every file is named by its absolute path on the driver's machine. A working copy has those paths below
+its own root, so relative paths between the files stay valid, also those with ``..``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable
+from typing import Annotated, Literal, NamedTuple, Self
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+
+from paramserver.base import content_hash
+from paramserver.config import parse_strict
+from paramserver.errors import BadMessage, InvalidDocument
+from paramserver.training.blobs.messages import MAX_BATCH_SIZE, BlobDigest
+
+BLOB_BYTES = MAX_BATCH_SIZE
+"""The size of the blobs into which a file is cut. A file that grows keeps its earlier blobs."""
+MAX_FILES = 200_000
+MAX_DOCUMENT_BYTES = 128 << 20
+CODE_SUFFIXES = (".py", ".pyc", ".pyw", ".pyx", ".so", ".dylib", ".sh", ".ipynb")
+
+
+def _check_path(path: str) -> str:
+    first, *parts = path.split("/")
+    if path != "/" and (first or not parts or {"", ".", ".."} & {*parts} or 0 in os.fsencode(path)):
+        raise ValueError("must be a normalized absolute path")
+    return path
+
+
+DriverPath = Annotated[str, AfterValidator(_check_path)]
+
+
+def is_within(path: str, directory: str) -> bool:
+    """Return True if the normalized ``path`` is ``directory``, or lies below it."""
+    return path == directory or path.startswith(directory.rstrip("/") + "/")
+
+
+def is_code(path: str) -> bool:
+    """Return True if a file's name marks it as a module or a program."""
+    return path.lower().endswith(CODE_SUFFIXES)
+
+
+class Stamp(NamedTuple):
+    """A file's size in bytes and its modification time, which show whether it has been written."""
+
+    size: int
+    modified_ns: int
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> Stamp:
+        """Return the stamp in the result of `os.stat`."""
+        return cls(status.st_size, status.st_mtime_ns)
+
+
+class FileVersion(NamedTuple):
+    """A file's content, as the digests of its consecutive blobs, and its attributes."""
+
+    size: Annotated[int, Field(ge=0)]
+    blobs: list[BlobDigest]
+    modified_ns: Annotated[int, Field(gt=-(1 << 63), lt=1 << 63)] = 0
+    is_executable: bool = False
+
+    @property
+    def stamp(self) -> Stamp:
+        """The stamp of the file, which its working copies get too."""
+        return Stamp(self.size, self.modified_ns)
+
+
+def blob_sizes(files: Iterable[FileVersion | None]) -> dict[str, int]:
+    """Return the bytes of each blob of some files, by digest."""
+    return {
+        digest: min(BLOB_BYTES, file.size - index * BLOB_BYTES)
+        for file in files
+        if file is not None
+        for index, digest in enumerate(file.blobs)
+    }
+
+
+class Document(BaseModel):
+    """A JSON document. The standard library encodes it, because a file's name need not be UTF-8."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    format: Literal[1] = 1
+
+    def encode(self) -> bytes:
+        """Return the document as JSON."""
+        return json.dumps(dict(self)).encode()
+
+    @classmethod
+    def decode(cls, text: bytes) -> Self:
+        """Return the document that `encode` has written, or raise `BadMessage`."""
+        try:
+            return parse_strict(cls, json.loads(text))
+        except (ValueError, RecursionError, InvalidDocument) as error:
+            raise BadMessage(f"invalid list of files: {error}") from None
+
+
+class ProjectManifest(Document):
+    """The snapshot of a project.
+
+    Attributes:
+        root: The project's directory.
+        directory: The script's working directory, which is within ``root``.
+        files: The files. For workers that work in place, these are only the Python sources.
+        directories: The directories that a working copy has even if they are empty.
+        omitted: Files and directories that were left out, and that the user might miss.
+        search_path: The project's directories from which the driver's Python imports.
+        arguments: The absolute paths in the script's command that lead into the snapshot, each with
+            its normalized form.
+    """
+
+    root: DriverPath
+    directory: DriverPath
+    files: dict[DriverPath, FileVersion]
+    directories: list[DriverPath] = []
+    omitted: list[DriverPath] = []
+    search_path: list[DriverPath] = []
+    arguments: dict[str, DriverPath] = {}
+
+    def code_hash(self) -> str:
+        """Return a hash of the Python sources, which stays the same if the project is moved."""
+        sources = [
+            (os.path.basename(path), file.blobs)
+            for path, file in self.files.items()
+            if path.endswith(".py")
+        ]
+        return content_hash(json.dumps(sorted(sources)).encode())[:16]
+
+    def label(self, path: str) -> str:
+        """Return a path for a message, as the user would type it."""
+        return os.path.relpath(path, self.directory).encode(errors="replace").decode()
+
+
+class FileChanges(Document):
+    """What a main worker has written.
+
+    Attributes:
+        files: The new version of each file, or None if it was deleted.
+        unfinished: The files that cannot be returned yet, because they are being written.
+    """
+
+    files: dict[DriverPath, FileVersion | None]
+    unfinished: list[DriverPath] = []
+
+
+def path_in(argument: str) -> str:
+    """Return the part of an argument that may be an absolute path, as in ``--data=/path``."""
+    return argument if argument.startswith("/") else argument.partition("=")[2]

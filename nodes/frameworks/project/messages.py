@@ -1,0 +1,70 @@
+"""The requests about a project's files that workers send to their driver. Kinds 166 to 170."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, NamedTuple
+
+from pydantic import Field
+
+from nodes.frameworks.messages import Name
+from nodes.frameworks.project.manifest import MAX_DOCUMENT_BYTES
+from paramserver.rpc import Count, RequestMessage, message
+from paramserver.training.blobs.messages import Batch, BlobDigest
+
+MAX_MISSING = 10_000
+Stage = Literal["running", "ended", "exited"]
+"""How far a main worker is: its script is running, that has ended, or its process has exited too."""
+
+
+class Term(NamedTuple):
+    """The fencing token of a main ``worker``: the ``generation`` of a plan that gives it the role."""
+
+    worker: Name
+    attempt: Count
+    generation: Count
+
+
+@message(167)
+class FileList:
+    """Reply to `ListProject`: the size and the blobs of a document, or ``pending`` to ask again."""
+
+    size: Annotated[int, Field(ge=0, le=MAX_DOCUMENT_BYTES)]
+    blobs: list[BlobDigest]
+    pending: bool = False
+
+
+@message(166)
+class ListProject(RequestMessage[FileList]):
+    """Ask for the `ProjectManifest`, or begin a ``term`` and ask for all `FileChanges` before it."""
+
+    term: Term | None = None
+
+
+@message(170)
+class FileReceipt:
+    """Reply to `ReturnFiles`, which must be sent again if any field is set, and to `PutBatch`.
+
+    Attributes:
+        missing: Blobs that the worker must upload first.
+        pending: True if the driver is still writing files.
+    """
+
+    missing: Annotated[list[BlobDigest], Field(max_length=MAX_MISSING)] = []  # noqa: RUF012
+    pending: bool = False
+
+
+@message(168)
+class ReturnFiles(RequestMessage[FileReceipt]):
+    """Apply the `FileChanges` in the body. ``sequence`` numbers those of one process, from 1."""
+
+    term: Term
+    sequence: Count
+    stage: Stage
+
+
+@message(169)
+class PutBatch(RequestMessage[FileReceipt]):
+    """Upload the blobs in the body. A request without blobs is a heartbeat."""
+
+    term: Term
+    blobs: Batch

@@ -1,0 +1,239 @@
+"""The driver's RPC service that serves a project's snapshot, and receives the main worker's files.
+
+Only the worker with the newest `Term` may return files. For example, worker-0 freezes while it uploads
+``best.pt``. worker-1 begins its term, receives what was returned so far, and returns a better model.
+When worker-0 wakes up, its upload is refused.
+
+A term whose script has ended has no successor in its attempt. The other workers have skipped the code
+under ``is_main``, so they could only report that no file is missing, while the last ones are lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from itertools import islice
+from pathlib import Path
+
+from nodes.frameworks.project.destination import Destination
+from nodes.frameworks.project.manifest import (
+    MAX_DOCUMENT_BYTES,
+    FileChanges,
+    FileVersion,
+    blob_sizes,
+)
+from nodes.frameworks.project.messages import (
+    MAX_MISSING,
+    FileList,
+    FileReceipt,
+    ListProject,
+    PutBatch,
+    ReturnFiles,
+    Stage,
+    Term,
+)
+from nodes.frameworks.project.snapshot import ProjectSnapshot
+from nodes.frameworks.project.store import BlobStore
+from paramserver.base import LONG_POLL_FRACTION, PauseAwareClock, echo, join_first
+from paramserver.errors import BadMessage, BlobUnavailable, Fenced, NotReady, StorageFailed
+from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.training import BatchServer, split_batch
+
+CHECK_INTERVAL = 0.05
+NOTICE_INTERVAL = 10.0
+
+
+class ProjectService:
+    """Serves one run. Create it on the event loop, and `close` it there.
+
+    Args:
+        snapshot: The project's snapshot.
+        destination: Where returned files go; None if the workers work in place.
+        folder: A directory to create for the blobs of returned files. The caller deletes it.
+        attempt: Returns the run's current attempt, if it has one.
+        timeout: The cluster's request timeout, in seconds.
+
+    Attributes:
+        handlers: The handlers for the driver's peer.
+        has_ended: True if the script of the newest term has reached its end.
+    """
+
+    def __init__(
+        self,
+        snapshot: ProjectSnapshot,
+        destination: Destination | None,
+        folder: Path,
+        attempt: Callable[[], int | None],
+        timeout: float,
+    ) -> None:
+        self._snapshot, self._destination = snapshot, destination
+        self._attempt, self._timeout = attempt, timeout
+        self._store = BlobStore(folder)
+        self._term: Term | None = None
+        self._stage: Stage = "running"
+        self._sequence = 0
+        self._returned: dict[str, FileVersion | None] = {}
+        self._awaited: list[str] = []  # the files that were announced, and have not arrived
+        self._applying: asyncio.Task[FileReceipt] | None = None
+        self._request: ReturnFiles | None = None  # which that task answers
+        self._progress = 0
+        self._problem: str | None = None
+        self.has_ended = False
+        with self._storage():
+            folder.mkdir()
+            self._manifest = self._store.add_bytes(snapshot.manifest.encode())
+        self.handlers = {**collect_handlers(self), **collect_handlers(BatchServer(self._read))}
+
+    async def close(self) -> None:
+        """Refuse further files, and finish those that are being written."""
+        self._term = None
+        if self._applying is not None:
+            await asyncio.gather(self._applying, return_exceptions=True)
+
+    def _read(self, digest: str) -> bytes:
+        try:
+            return self._snapshot.store.read(digest)
+        except BlobUnavailable:
+            return self._store.read(digest)
+
+    @contextlib.contextmanager
+    def _storage(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, NotReady) as error:
+            problem = f"cannot keep the script's files: {getattr(error, 'strerror', error)}"
+            if problem != self._problem and self._term is not None:
+                echo(f"warning: {problem}")
+            self._problem = problem
+            raise StorageFailed(problem) from None
+
+    def _check(self, term: Term) -> None:
+        if term != self._term:
+            raise Fenced(f"{term.worker} is no longer the main worker")
+        self._progress += 1
+
+    @property
+    def _is_applying(self) -> bool:
+        return self._applying is not None and not self._applying.done()
+
+    async def _is_pending(self) -> bool:
+        """Wait for the files that are being written, for as long as a request may be held."""
+        if self._applying is not None:
+            await asyncio.wait({self._applying}, timeout=LONG_POLL_FRACTION * self._timeout)
+        return self._is_applying
+
+    @handles(ListProject)
+    async def _list(self, request: Request[ListProject]) -> Response:
+        if (term := request.message.term) is None:
+            return Response(FileList(self._manifest.size, self._manifest.blobs))
+        if await self._is_pending():
+            return Response(FileList(0, [], pending=True))
+        if self._succeeds(term):
+            self._term, self._stage, self._sequence = term, "running", 0
+            self._awaited, self.has_ended = [], False
+        self._check(term)
+        changes = FileChanges.model_construct(files=dict(self._returned))
+        with self._storage():
+            listing = await asyncio.to_thread(lambda: self._store.add_bytes(changes.encode()))
+        return Response(FileList(listing.size, listing.blobs))
+
+    def _succeeds(self, term: Term) -> bool:
+        if self._destination is None or term.attempt != self._attempt():
+            return False
+        if self._term is None or self._term.attempt != term.attempt:
+            return True
+        return term.generation > self._term.generation and not self.has_ended
+
+    @handles(PutBatch)
+    async def _put(self, request: Request[PutBatch]) -> Response:
+        self._check(request.message.term)
+        body = memoryview(bytes(request.body or b""))
+
+        def store() -> None:
+            for content in split_batch(request.message.blobs, body):
+                self._store.add(content)
+
+        with self._storage():
+            await asyncio.to_thread(store)
+        return Response(FileReceipt())
+
+    @handles(ReturnFiles)
+    async def _return(self, request: Request[ReturnFiles]) -> Response:
+        message = request.message
+        self._check(message.term)
+        if len(request.body) > MAX_DOCUMENT_BYTES:
+            raise BadMessage(f"a list of files has over {MAX_DOCUMENT_BYTES >> 20} MiB")
+        # The last request comes from another process, whose numbers start again.
+        is_repeated = message.sequence <= self._sequence and message.stage != "exited"
+        if is_repeated or self._stage == "exited":
+            return Response(FileReceipt())
+        if not self._is_applying and message != self._request:
+            self._request = message
+            self._applying = asyncio.create_task(self._apply(message, bytes(request.body)))
+        if await self._is_pending() or message != self._request:
+            return Response(FileReceipt(pending=True))
+        assert self._applying is not None
+        self._request = None
+        return Response(self._applying.result())
+
+    async def _apply(self, message: ReturnFiles, body: bytes) -> FileReceipt:
+        changes = await asyncio.to_thread(FileChanges.decode, body)
+        written = [path for path, version in changes.files.items() if version is not None]
+        self._awaited = [*written, *changes.unfinished]
+        with self._storage():
+            missing = await asyncio.to_thread(self._write, changes)
+        if not missing:
+            self._stage, self._sequence = message.stage, message.sequence
+            self._awaited, self._problem = changes.unfinished, None
+            self.has_ended |= message.stage == "ended"
+        return FileReceipt(missing)
+
+    def _write(self, changes: FileChanges) -> list[str]:
+        """Write the changed files if all of their blobs are here, or else return missing blobs."""
+        assert self._destination is not None
+        sizes = blob_sizes(changes.files.values())
+        self._store.adopt(self._snapshot.store, sizes)
+        if missing := self._store.missing(sizes):
+            return list(islice(missing, MAX_MISSING))
+        self._destination.apply(changes.files, self._store)
+        self._returned.update(changes.files)
+        self._store.keep_only(blob_sizes([self._manifest, *self._returned.values()]))
+        return []
+
+    async def wait_for_last_files(
+        self, is_running: Callable[[str], bool], patience: float
+    ) -> str | None:
+        """Wait for the files that the main worker has left at its exit.
+
+        Args:
+            is_running: Returns whether the launched worker with a name still has a process.
+            patience: The seconds for which that worker may be silent.
+
+        Returns:
+            A message that names the files which have not arrived, or None if all have.
+        """
+        if self._term is None:
+            return None
+        loop, worker = asyncio.get_running_loop(), self._term.worker
+        heard_at = noted_at = loop.time()
+        clock, progress = PauseAwareClock(heard_at, self._timeout), self._progress
+        reason = "a process was still writing, or a file is unreadable"
+        while self._stage != "exited":
+            now = clock.read(loop.time())
+            if self._is_applying or progress != self._progress:
+                heard_at, progress = now, self._progress
+            elif not is_running(worker) or now - heard_at > patience:
+                reason = f"it was silent for {patience:g} s" if is_running(worker) else "it is gone"
+                break
+            if now - noted_at > NOTICE_INTERVAL:
+                noted_at = now
+                echo(f"waiting for {worker} to return {self._describe_awaited()}")
+            await asyncio.sleep(CHECK_INTERVAL)
+        if self._stage == "exited" and not self._awaited:
+            return None
+        return f"{worker} has not returned {self._describe_awaited()}: {self._problem or reason}"
+
+    def _describe_awaited(self) -> str:
+        labels = [self._snapshot.manifest.label(path) for path in self._awaited]
+        return join_first(labels) or "the files that it may have written last"

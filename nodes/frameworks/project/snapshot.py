@@ -1,0 +1,231 @@
+"""Takes the snapshot of a project, and keeps snapshots in a machine's cache.
+
+Each snapshot is one entry of the cache, with all of its blobs. It takes the blobs of unchanged files
+from the project's previous snapshot, as hard links, so those files are neither read nor sent again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+
+from nodes.frameworks.command import ScriptCommand
+from nodes.frameworks.project.manifest import (
+    Document,
+    FileVersion,
+    ProjectManifest,
+    Stamp,
+    blob_sizes,
+    is_within,
+    path_in,
+)
+from nodes.frameworks.project.selection import FileSelection, find_root, holds_private_key
+from nodes.frameworks.project.store import BlobStore
+from nodes.frameworks.settings import ScriptConfig
+from nodes.run import Cache
+from paramserver.base import POLL_INTERVAL, content_hash, draw_status, echo, format_bytes
+from paramserver.errors import BadMessage, UserError
+from paramserver.training import RUNS
+
+MAX_OMITTED = 1000
+TIMESTAMP_TICK = 0.02
+"""The seconds within which two writes may give a file the same time."""
+
+
+class ByteProgress:
+    """Passes a line about a slow ``activity`` on ``total`` bytes to ``show``, now and then."""
+
+    def __init__(self, activity: str, total: int, show: Callable[[str], object]) -> None:
+        self._activity, self._total, self._show = activity, total, show
+        self._done = 0
+        self._shown_at = time.monotonic()
+
+    def __call__(self, size: int) -> None:
+        """Count ``size`` more bytes."""
+        self._done += size
+        if time.monotonic() - self._shown_at >= POLL_INTERVAL:
+            self._shown_at = time.monotonic()
+            self._show(
+                f"{self._activity}: {format_bytes(self._done)} of {format_bytes(self._total)}"
+            )
+
+
+class ProjectSnapshot:
+    """A snapshot in this machine's cache, which keeps it for as long as this object exists.
+
+    Attributes:
+        manifest: Its files.
+        digest: The hash of the encoded manifest.
+        store: Its blobs. On a worker, some may still be missing.
+    """
+
+    def __init__(self, manifest: ProjectManifest, cache: Cache) -> None:
+        self.manifest = manifest
+        self.digest = content_hash(manifest.encode())
+        self._entry = cache.hold(self.digest)
+        self.store = BlobStore(self._entry.path)
+
+
+class _Index(Document):
+    """The files of the previous snapshot, each with its ``st_ctime_ns``, which no tool can preserve."""
+
+    files: dict[str, tuple[int, FileVersion]] = {}  # noqa: RUF012
+
+
+def take_snapshot(
+    config: ScriptConfig, script: Sequence[str], output: Path, returned: Collection[str] = ()
+) -> ProjectSnapshot:
+    """Take the snapshot of the project in the current directory.
+
+    Args:
+        config: The run's settings.
+        script: The script's path, or ``-m`` and its module, and then its arguments.
+        output: The run's directory, which is left out.
+        returned: The files that the run has returned before it was resumed.
+
+    Raises:
+        UserError: The project is too large or is being written, or an included path is missing.
+        NotReady: The cache is not writable.
+    """
+    cache, command = Cache.default(), ScriptCommand.parse(script)
+    file = command.require_file().resolve()
+    named = [os.path.abspath(path) for path in config.project.include]
+    for path in named:
+        if not os.access(path, os.R_OK):
+            raise UserError(f"--include {path}: no such file or directory, or it is unreadable")
+    excluded = {
+        os.path.abspath(path) for path in (*config.project.exclude, output, cache.directory)
+    }
+    selection = FileSelection(
+        excluded, _credentials(config), ".py" if config.works_in_place else ""
+    )
+    root, code = os.getcwd(), _code_directory(command, file)
+    try:
+        root = str(find_root(Path(root)))
+        selection.add_project(root)
+        if code is not None and not is_within(code, root):
+            selection.add_project(code)
+        _check_size(selection, root, named, returned, config.project.max_size)
+    except (UserError, OSError) as error:
+        if not config.works_in_place:
+            raise UserError(str(error)) from None
+        echo(f"do not edit the script's modules during this run, as they have no snapshot: {error}")
+        selection.files.clear()
+    if config.works_in_place:
+        named, returned = [], ()
+    if code is not None:
+        named.append(str(file))
+    for path in (*named, *returned):
+        selection.add_named(path)
+    if output.parent != RUNS:  # the script may know the name, and write there
+        selection.directories.add(os.path.abspath(output))
+    key = content_hash(os.fsencode(f"project {root} {config.works_in_place}"))
+    with cache.writing(), cache.scratch() as scratch:
+        files = _store_files(selection, named, cache, key, scratch)
+        imported = [*filter(None, [code]), *map(os.path.realpath, filter(None, sys.path))]
+        manifest = ProjectManifest(
+            root=root,
+            directory=os.getcwd(),
+            files=files,
+            directories=[] if config.works_in_place else sorted(selection.directories),
+            omitted=sorted(selection.omitted)[:MAX_OMITTED],
+            search_path=[path for path in dict.fromkeys(imported) if path in selection.directories],
+            arguments=_locate_arguments(command, file, [root, *named, code or root]),
+        )
+        snapshot = ProjectSnapshot(manifest, cache)
+        snapshot.store.adopt(BlobStore(scratch), blob_sizes(files.values()))
+    # A key that was named this time must be searched for, and found, the next time.
+    known = {
+        path: (selection.files[path].st_ctime_ns, version)
+        for path, version in files.items()
+        if path not in named or not holds_private_key(path, version.size)
+    }
+    cache.remember(key, snapshot.digest, _Index.model_construct(files=known).encode())
+    return snapshot
+
+
+def _credentials(config: ScriptConfig) -> set[str]:
+    cluster, zookeeper = config.cluster, config.cluster.zookeeper
+    files = [cluster.secret_file, cluster.tls.key_file, config.status.token_file]
+    files += [zookeeper.auth_file, zookeeper.key_file]
+    return {os.path.realpath(file) for file in files if file is not None}
+
+
+def _code_directory(command: ScriptCommand, file: Path) -> str | None:
+    """Return the directory from which a script imports its modules; None for an installed module."""
+    if not command.is_module:
+        return str(file.parent)
+    if {"site-packages", "dist-packages"} & {*file.parts}:
+        return None
+    is_package = file.stem == "__main__" and command.name != "__main__"
+    return str(file.parents[command.target.count(".") + is_package])
+
+
+def _check_size(
+    selection: FileSelection, root: str, named: Sequence[str], returned: Collection[str], limit: int
+) -> None:
+    sizes: Counter[str] = Counter()
+    for path, status in selection.files.items():
+        if path not in returned and not any(is_within(path, one) for one in named):
+            top = path.removeprefix(root + "/").partition("/")[0]
+            sizes[os.path.join(root, top) if top else path] += status.st_size
+    if sizes.total() > limit:
+        largest = (f"{os.path.relpath(p)} ({format_bytes(n)})" for p, n in sizes.most_common(3))
+        raise UserError(
+            f"the project has {format_bytes(sizes.total())}, and project.max_size is "
+            f"{format_bytes(limit)}; the largest parts are {', '.join(largest)}: pass "
+            "--include PATH for data that the script needs, and --exclude PATH for the rest"
+        )
+
+
+def _store_files(
+    selection: FileSelection, named: Collection[str], cache: Cache, key: str, directory: Path
+) -> dict[str, FileVersion]:
+    """Put the blobs of the selected files into ``directory``, and omit unnamed private keys."""
+    store, files = BlobStore(directory), dict[str, FileVersion]()
+    if (previous := cache.recall(key)) is not None:
+        earlier = BlobStore(cache.path(previous[0]))
+        with contextlib.suppress(BadMessage):
+            for path, (changed_ns, version) in _Index.decode(previous[1]).files.items():
+                status = selection.files.get(path)
+                if status and (status.st_ctime_ns, Stamp.of(status)) == (changed_ns, version.stamp):
+                    store.adopt(earlier, sizes := blob_sizes([version]))
+                    if not store.missing(sizes):
+                        files[path] = version
+    new = {path: Stamp.of(status) for path, status in selection.files.items() if path not in files}
+    total = sum(stamp.size for stamp in new.values())
+    cache.make_room(total)
+    store = BlobStore(directory, ByteProgress("reading the project", total, draw_status))
+    time.sleep(TIMESTAMP_TICK)
+    try:
+        for path, stamp in new.items():
+            with contextlib.suppress(FileNotFoundError):  # it was a temporary file
+                if path not in named and holds_private_key(path, stamp.size):
+                    selection.omitted.add(path)
+                else:
+                    files[path] = _store_file(store, path)
+    finally:
+        draw_status("")
+    return dict(sorted(files.items()))
+
+
+def _store_file(store: BlobStore, path: str) -> FileVersion:
+    for _ in range(3):  # a log may have got another line
+        if (version := store.add_file(path, Stamp.of(os.stat(path)))) is not None:
+            return version
+    raise UserError(f"{path} is being written: wait until it is complete, or pass it to --exclude")
+
+
+def _locate_arguments(command: ScriptCommand, file: Path, sent: Sequence[str]) -> dict[str, str]:
+    """Return `ProjectManifest.arguments`. A path may reach the ``sent`` ones through a link."""
+    located = {} if command.is_module else {command.target: str(file)}
+    for path in filter(os.path.isabs, map(path_in, command.arguments)):
+        for form in (os.path.realpath(path), os.path.normpath(path)):
+            if any(is_within(form, one) for one in sent):
+                located[path] = form
+    return located

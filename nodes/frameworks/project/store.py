@@ -1,0 +1,136 @@
+"""Keeps blobs in a directory, and converts between files and blobs. All functions block."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import stat
+from collections.abc import Callable, Container, Iterator, Mapping
+from pathlib import Path
+from typing import BinaryIO
+
+from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp
+from paramserver.base import content_hash
+from paramserver.errors import BlobUnavailable
+from paramserver_kernels.operating_system import sync_to_disk
+
+PARTIAL_PREFIX = ".partial-"
+"""Starts the names of incomplete files and directories, which are neither sent nor returned."""
+
+
+@contextlib.contextmanager
+def _replacing(path: str, mode: int) -> Iterator[BinaryIO]:
+    """Write a file atomically. Several processes may do so at once, and no link is followed."""
+    partial = os.path.join(os.path.dirname(path), PARTIAL_PREFIX + secrets.token_hex(8))
+    try:
+        with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            yield file
+        os.replace(partial, path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            os.unlink(partial)
+        raise
+
+
+def leads_through_link(path: str) -> bool:
+    """Return True if a normalized absolute path, or one of its parents, is a symbolic link."""
+    return os.path.realpath(path) != path
+
+
+class BlobStore:
+    """A directory with one private file for each blob. A failure to write raises `OSError`.
+
+    Args:
+        directory: The directory, which exists.
+        on_progress: Called with the size of each blob that is stored or extracted.
+    """
+
+    def __init__(
+        self, directory: Path, on_progress: Callable[[int], None] = lambda _: None
+    ) -> None:
+        self.directory = directory
+        self._on_progress = on_progress
+
+    def _path(self, digest: str) -> str:
+        return f"{self.directory}/{digest}"
+
+    def missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Return those of the blobs, given as sizes by digest, that the store lacks."""
+        return {digest: size for digest, size in sizes.items() if not self._has(digest, size)}
+
+    def _has(self, digest: str, size: int) -> bool:
+        try:
+            return os.stat(self._path(digest)).st_size == size
+        except OSError:
+            return False
+
+    def adopt(self, other: BlobStore, sizes: Mapping[str, int]) -> None:
+        """Take the missing ones of some blobs from another store, as far as that has them."""
+        for digest in self.missing(sizes):
+            try:
+                os.link(other._path(digest), self._path(digest))
+            except OSError:  # some file systems have no hard links
+                with contextlib.suppress(BlobUnavailable):
+                    self.add(other.read(digest))
+
+    def add(self, content: bytes | memoryview) -> str:
+        """Store a blob, and return its digest."""
+        digest = content_hash(content)
+        if not self._has(digest, len(content)):
+            with _replacing(self._path(digest), 0o600) as file:
+                file.write(content)
+        self._on_progress(len(content))
+        return digest
+
+    def read(self, digest: str) -> bytes:
+        """Return a blob, or raise `BlobUnavailable`. A damaged blob is deleted."""
+        with contextlib.suppress(OSError):
+            with open(self._path(digest), "rb") as file:
+                content = file.read(BLOB_BYTES)
+            if content_hash(content) == digest:
+                return content
+            os.unlink(self._path(digest))
+        raise BlobUnavailable(f"blob {digest:.12} in {self.directory} is missing or damaged")
+
+    def keep_only(self, digests: Container[str]) -> None:
+        """Delete all other blobs."""
+        for name in os.listdir(self.directory):
+            if name not in digests and not name.startswith(PARTIAL_PREFIX):
+                os.unlink(self._path(name))
+
+    def add_bytes(self, content: bytes) -> FileVersion:
+        """Store content of any size."""
+        starts = range(0, len(content), BLOB_BYTES)
+        return FileVersion(len(content), [self.add(content[at : at + BLOB_BYTES]) for at in starts])
+
+    def add_file(self, path: str, stamp: Stamp) -> FileVersion | None:
+        """Store a file, and return its version; None if it no longer has ``stamp`` afterward."""
+        with open(path, "rb") as file:
+            blobs = [self.add(file.read(BLOB_BYTES)) for _ in range(0, stamp.size, BLOB_BYTES)]
+            status = os.fstat(file.fileno())
+        if Stamp.of(status) != stamp:
+            return None
+        return FileVersion(
+            stamp.size, blobs, stamp.modified_ns, bool(status.st_mode & stat.S_IXUSR)
+        )
+
+    def extract(self, version: FileVersion, path: str) -> None:
+        """Write a file of a working copy. It is no link, so a script cannot change the blobs."""
+        with self._extracting(version, path, 0o777 if version.is_executable else 0o666) as file:
+            os.utime(file.fileno(), ns=(version.modified_ns, version.modified_ns))
+
+    def export(self, version: FileVersion, path: str, before_rename: Callable[[], None]) -> None:
+        """Write a file for the user, durably and not executable, unless ``before_rename`` raises."""
+        with self._extracting(version, path, 0o666) as file:
+            sync_to_disk(file.fileno())
+            before_rename()
+
+    @contextlib.contextmanager
+    def _extracting(self, version: FileVersion, path: str, mode: int) -> Iterator[BinaryIO]:
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with _replacing(path, mode) as file:
+            for digest in version.blobs:
+                self._on_progress(file.write(self.read(digest)))
+            file.flush()
+            yield file

@@ -1,0 +1,100 @@
+"""The parent process of a worker with a working copy, which returns the script's last files.
+
+Python flushes the files that a script has left open only as its process exits, after all exit handlers.
+No code in that process can see them complete. The worker therefore forks before it starts. The parent
+passes signals on, waits for the child, returns what that has left, and then exits in the same way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+from pathlib import Path
+
+from nodes.frameworks.project.client import ProjectClient
+from nodes.frameworks.project.copy import WorkingCopy
+from nodes.frameworks.project.outputs import Baseline, Outputs
+from nodes.frameworks.worker.link import DriverConnection
+from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.restart import Restarter
+from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
+from paramserver.errors import Fenced, ParamserverError, TryAgain
+from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
+from paramserver_kernels.operating_system import die_with_parent
+
+FAILED_PATIENCE = 2.0
+"""The seconds to wait for open files after a failure, during which the worker is not replaced."""
+
+
+def baseline_file(copy: WorkingCopy, pid: int) -> Path:
+    """Return the file in which the main worker ``pid`` leaves its `Baseline`, if it ends in order."""
+    return copy.folder / f"baseline-{pid}.json"
+
+
+def fork_worker(copy: WorkingCopy, membership: Membership, restarter: Restarter) -> None:
+    """Fork, and return only in the child.
+
+    Raises:
+        NotReady: The cache is not writable.
+    """
+    copy.cache.discard(copy.name)  # a copy without a worker may have been through a power failure
+    entry = copy.cache.hold(copy.name)
+    parent, has_threads = os.getpid(), threading.active_count() > 1
+    if (child := os.fork()) == 0:
+        die_with_parent()
+        if os.getppid() != parent:
+            raise TryAgain("the worker's parent process has exited")
+        if has_threads:  # macOS's libraries refuse to work in such a child
+            restarter.restart({})
+        return
+    code = _wait(child)
+    is_complete = True
+    # A process that was killed may have been in the middle of a file.
+    if baseline_file(copy, child).exists() and (code >= 0 or -code in TERMINATION_SIGNALS):
+        patience = FAILED_PATIENCE if code else membership.config.cluster.recovery_timeout
+        is_complete = run_loop(_return_last_files(copy, membership, child, patience))
+    entry.release()
+    if is_complete:
+        copy.cache.discard(copy.name)
+    else:
+        echo(f"the files that were not returned are in {copy.locate('/')}, until the next run")
+    if code < 0:
+        os.kill(parent, -code)
+    os._exit(code if code >= 0 else 128 - code)
+
+
+def _wait(child: int) -> int:
+    """Pass termination signals on to a child until it exits, and return its return code."""
+
+    def forward(number: int, _frame: object) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(child, number)
+
+    for number in TERMINATION_SIGNALS:
+        signal.signal(number, forward)
+    _, status = os.waitpid(child, 0)
+    for number in TERMINATION_SIGNALS:
+        signal.signal(number, signal.SIG_DFL)
+    return os.waitstatus_to_exitcode(status)
+
+
+async def _return_last_files(
+    copy: WorkingCopy, membership: Membership, child: int, patience: float
+) -> bool:
+    assert membership.join is not None  # the driver of a run with copies hosts its coordinator
+    cluster = membership.config.cluster
+    identity = Identity(cluster.name, *membership.me, "client")
+    pool = ConnectionPool(TcpNetwork(identity, membership.secret, cluster.tls))
+    driver = DriverConnection(pool, cluster, membership.join, membership.run)
+    try:
+        baseline = Baseline.decode(baseline_file(copy, child).read_bytes())
+        return await Outputs(copy, ProjectClient(driver.request), baseline).finish(patience)
+    except Fenced:
+        return True
+    except ParamserverError as error:
+        echo(f"could not return the script's last files: {error}")
+        return False
+    finally:
+        await pool.close()

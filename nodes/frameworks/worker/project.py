@@ -1,0 +1,164 @@
+"""Connects a launched worker's script to the snapshot of its project."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from nodes.frameworks.command import ScriptCommand
+from nodes.frameworks.project.client import ProjectClient
+from nodes.frameworks.project.copy import WorkingCopy, complete_snapshot, explain_omission
+from nodes.frameworks.project.manifest import ProjectManifest
+from nodes.frameworks.project.messages import Stage, Term
+from nodes.frameworks.project.outputs import Baseline, Outputs
+from nodes.frameworks.project.snapshot import ProjectSnapshot
+from nodes.frameworks.project.sources import SnapshotSources
+from nodes.frameworks.worker.parent import baseline_file
+from nodes.run import Cache
+from paramserver.base import cancel_and_wait, echo, format_bytes
+from paramserver.errors import Fenced, NotReady, TryAgain
+from paramserver.training import ScriptReplica
+
+T = TypeVar("T")
+
+
+class WorkerProject:
+    """The project in one worker's process. Its coroutines run on the peer's event loop.
+
+    Args:
+        digest: The hash of the snapshot; None for a worker that executes its own files.
+        token: Names the run's working copies; None for a worker that works in place.
+
+    Attributes:
+        copy: The working copy, if the worker has one.
+        read_source: Returns the content of a Python file, as this worker executes it.
+    """
+
+    def __init__(self, digest: str | None, token: str | None) -> None:
+        self._digest = digest
+        self.copy = WorkingCopy(Cache.default(), token) if token is not None else None
+        self.read_source: Callable[[Path], bytes] = Path.read_bytes
+        self._outputs: Outputs | None = None
+        self._sweeping: list[asyncio.Task[None]] = []
+        self._is_main: bool | None = None  # None until the worker has joined
+        self._started_ns = time.time_ns()
+        self._manifest: ProjectManifest
+        self._client: ProjectClient
+        self._loop: asyncio.AbstractEventLoop
+
+    def connect(self, client: ProjectClient) -> None:
+        """Use ``client`` from now on, on the running event loop."""
+        self._client, self._loop = client, asyncio.get_running_loop()
+
+    def enter(
+        self, command: ScriptCommand, show: Callable[[str], None], patience: float
+    ) -> tuple[ScriptCommand, Path | None]:
+        """Fetch the snapshot, and change to the script's working directory. This method blocks.
+
+        Args:
+            command: The script as the user has named it.
+            show: Shows a line of progress.
+            patience: The seconds for which another worker of this host may make no progress.
+
+        Returns:
+            The command for this host, and the script's file, or None if that does not exist.
+
+        Raises:
+            ParamserverError: The snapshot cannot be fetched or stored.
+        """
+        if self._digest is None:
+            return command, command.find()
+        manifest = self._manifest = self._wait(self._client.fetch_manifest(self._digest))
+        cache, copy = Cache.default(), self.copy
+        snapshot = ProjectSnapshot(manifest, cache)
+        if copy is None:
+            with cache.writing():
+                complete_snapshot(snapshot, cache, self._download, show)
+            return command, self._enter_in_place(command, snapshot)
+        with cache.writing():
+            baseline_file(copy, os.getpid()).unlink(missing_ok=True)  # from before a restart
+            fetched = copy.create(snapshot, self._download, show, patience)
+        os.chdir(copy.locate(manifest.directory))
+        os.environ["PWD"] = os.getcwd()
+        echo(f"received {format_bytes(fetched)} of the project; working in {os.getcwd()}")
+        sys.path[:0] = map(copy.locate, manifest.search_path)
+        if not command.is_module:
+            command = replace(command, target=copy.locate(manifest.arguments[command.target]))
+        arguments = tuple(copy.translate(argument, manifest) for argument in command.arguments)
+        return replace(command, arguments=arguments), command.find()
+
+    def _enter_in_place(self, command: ScriptCommand, snapshot: ProjectSnapshot) -> Path | None:
+        directory, files = snapshot.manifest.directory, snapshot.manifest.files
+        # The script's files would be stranded in another directory of the same name.
+        if not os.access(directory, os.X_OK) or (files and not any(map(os.path.exists, files))):
+            raise NotReady(
+                f"this host does not see the project in {directory}: to send it a copy, add "
+                "--set project.in_place=false"
+            )
+        os.chdir(directory)
+        sources = SnapshotSources(snapshot)
+        sources.install()
+        self.read_source = sources.read
+        return command.find() if command.is_module else Path(command.target)
+
+    def _download(self, sizes: Mapping[str, int], keep: Callable[[memoryview], object]) -> None:
+        self._wait(self._client.download(sizes, keep))
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        # Each request is bounded, and a peer that stops during the set-up terminates the process.
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+    def explain(self, error: str) -> str:
+        """Return a script's error, with advice if it may be about a file that was not sent."""
+        return error if self.copy is None else error + explain_omission(error, self._manifest)
+
+    async def follow_role(self, replica: ScriptReplica) -> None:
+        """Begin or end a term if the worker's role has changed. The script must wait for this."""
+        if self.copy is None or replica.is_main == self._is_main:
+            return
+        own_since_ns = self._started_ns if self._is_main is None else time.time_ns()
+        self._is_main, self._outputs = replica.is_main, None
+        await self.close()
+        if replica.is_main:
+            term = Term(replica.me.name, replica.spec.attempt, replica.role_generation)
+            outputs = Outputs(self.copy, self._client, Baseline(term=term, stamps={}))
+            with contextlib.suppress(Fenced):
+                await outputs.take_over(self._manifest, own_since_ns)
+                self._outputs = outputs
+                self._sweeping = [asyncio.create_task(outputs.sweep_periodically())]
+
+    def capture(self) -> None:
+        """In the main worker, keep what the script has written for `upload`. This method blocks."""
+        if (outputs := self._outputs) is not None:
+            outputs.capture()
+
+    async def upload(self, stage: Stage = "running") -> None:
+        """Wait until the driver has the captured files.
+
+        Raises:
+            ParamserverError: It has not got them. `TryAgain` means that there is a new main worker.
+        """
+        if stage != "running":
+            await self.close()
+        if self._outputs is not None:
+            try:
+                await self._outputs.upload(stage)
+            except Fenced as error:
+                raise TryAgain(str(error)) from None
+
+    def hand_over(self) -> None:
+        """Leave the remaining files to the parent process, because the script has ended."""
+        if self.copy is not None and (outputs := self._outputs) is not None:
+            with contextlib.suppress(OSError):  # the driver reports that the last files are missing
+                baseline_file(self.copy, os.getpid()).write_bytes(outputs.baseline().encode())
+
+    async def close(self) -> None:
+        """Stop looking for new files."""
+        await cancel_and_wait(*self._sweeping)

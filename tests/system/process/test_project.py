@@ -1,0 +1,97 @@
+"""`paramserver run` with workers in a copy of the project, as on hosts without the user's files."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.harness.numpy_scripts.runs import start
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+OPTIONS = ("--set=project.in_place=false", "--shards=1", "--output=out")
+SCRIPT = """
+import atexit, os, subprocess, sys, time
+from pathlib import Path
+
+import numpy as np
+
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+from words import WORD
+
+data, control = Path(sys.argv[1]), Path(sys.argv[2])
+text = data.read_text()
+run = NumpyRun(Model(1), microbatches=2)
+for epoch in run.epochs(4):
+    for batch in run.steps([np.arange(2)] * 2):
+        for rows in batch:
+            run.backward(0.0, np.zeros(1, np.float32))
+    if run.is_main:
+        while epoch == 2 and (control / "hold").exists():
+            (control / f"pid-{os.getpid()}").touch()
+            time.sleep(0.05)
+        with open("epochs.log", "a") as log:
+            print(epoch, file=log)
+if run.is_main:
+    unclosed = open("unclosed.txt", "w")
+    unclosed.write(f"{WORD} {text}")
+    atexit.register(Path("../at_exit.txt").write_text, "done")
+    orphan = f"while kill -0 {os.getpid()}; do sleep 0.1; done; sleep 0.5; echo late"
+    subprocess.Popen(orphan, shell=True, stdout=open("child.txt", "w"))
+    if (control / "die").exists():
+        atexit.register(os.kill, os.getpid(), 9)
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    """Return a subdirectory of a repository, with a script and ignored data."""
+    (home := tmp_path / "project/experiment").mkdir(parents=True)
+    subprocess.run(["git", "init", "-q", home.parent], check=True)
+    (home.parent / ".gitignore").write_text("*.csv\n*.log\n")
+    (home / "train.py").write_text(SCRIPT)
+    (home / "words.py").write_text("WORD = 'original'")
+    (home / "rows.csv").write_text("rows")
+    return home
+
+
+def test_a_successor_has_the_snapshot_and_all_files_come_home(home: Path, tmp_path: Path) -> None:
+    (tmp_path / "hold").touch()
+    script = ("-m", "train", str(home / "rows.csv"), str(tmp_path))
+    with start(home, *OPTIONS, "--workers=1", "--include=rows.csv", *script) as running:
+        log = home / "epochs.log"
+        running.wait_until(lambda: log.exists() and log.read_text() == "0\n1\n")
+        running.wait_until(lambda: any(tmp_path.glob("pid-*")))
+        (home / "words.py").write_text("WORD = 'edited'")
+        (home / "rows.csv").unlink()
+        os.kill(int(next(tmp_path.glob("pid-*")).name.removeprefix("pid-")), signal.SIGKILL)
+        (tmp_path / "hold").unlink()
+        code, result = running.finish()
+    assert (code, result["replaced_peers"]) == (0, 1), running.stderr
+    assert log.read_text().startswith("0\n1\n0\n"), "the successor appends to the returned file"
+    assert log.read_text().endswith("2\n3\n")
+    assert (home / "unclosed.txt").read_text() == "original rows"
+    assert (home / "child.txt").read_text() == "late\n"
+    assert (home.parent / "at_exit.txt").read_text() == "done"
+
+
+def test_lost_files_fail_the_run_and_a_resume_writes_them(home: Path, tmp_path: Path) -> None:
+    (tmp_path / "die").touch()
+    arguments = (*OPTIONS, "--include=rows.csv", "train.py", "rows.csv", str(tmp_path))
+    with start(home, "--workers=2", *arguments) as running:
+        code, result = running.finish()
+    assert (code, result["status"]) == (75, "failed"), running.stderr
+    assert "unclosed.txt" in result["error"]
+    assert "--include rows.csv" in result["resume"]
+    assert not (home / "unclosed.txt").exists()
+    (tmp_path / "die").unlink()
+    (home / "words.py").write_text("WORD = 'edited'")
+    with start(home, "--workers=1", "--resume=auto", *arguments) as running:
+        assert running.finish()[0] == 0, running.stderr
+    assert "code has changed" in running.stderr
+    assert (home / "unclosed.txt").read_text() == "edited rows"
+    assert (home / "epochs.log").read_text().startswith("0\n1\n2\n3\n")
