@@ -22,8 +22,9 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 KERNEL_SUITES = ("gemm", "conv", "embedding", "step", "launches", "optimizers", "codecs")
 MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
-    *("wire", "scheduler", "train", "scaling", "checkpoint", "durability", "memory", "sparse"),
-    *("billion", "start", "tables", "data", "managers", "serving", "torch", "lan", "slowlink"),
+    *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
+    *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
+    *("lan", "slowlink"),
 )
 SUITES: dict[str, Suite] = {
     module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE

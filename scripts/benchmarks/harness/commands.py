@@ -12,7 +12,7 @@ import json
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
@@ -49,14 +49,16 @@ class Command:
     process: asyncio.subprocess.Process
     output: Path
     log: Path
+    _events: list[Event] = field(default_factory=list, init=False)
 
     @property
     def events(self) -> list[Event]:
         """The events that the process has logged so far."""
         with contextlib.suppress(FileNotFoundError):
             *lines, _unfinished = (self.output / EVENTS_FILE).read_text().split("\n")
-            return [json.loads(line) for line in lines]
-        return []
+            # Only new lines are parsed, because polling takes CPU time from the measured process.
+            self._events.extend(map(json.loads, lines[len(self._events) :]))
+        return list(self._events)
 
     def family(self) -> list[psutil.Process]:
         """Return the process and all of its descendants."""

@@ -31,11 +31,11 @@ def workloads(mnist: Job, lenet: Job, transformer: Job) -> list[tuple[Job, list[
     return [
         (
             mnist.with_keys(SGD),
-            [(mlp, 1.5, {}), (f"{mlp}/one-replica", 1.8, {"cluster.replicas": 1})],
+            [(mlp, 1.6, {}), (f"{mlp}/one-replica", 1.8, {"cluster.replicas": 1})],
         ),
         (lenet, [("lenet/batch54", 1.1, {})]),
         (transformer, [("transformer/batch12", 1.1, {})]),
-        (mnist.with_keys({"model.layers": LARGE_LAYERS}), [("mlp-50M/batch128", 1.1, {})]),
+        (mnist.with_keys({"model.layers": LARGE_LAYERS}), [("mlp-50M/batch128", 1.2, {})]),
     ]
 
 

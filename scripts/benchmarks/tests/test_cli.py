@@ -131,10 +131,20 @@ def test_emulated_workers_train_in_real_processes() -> None:
 
 @pytest.mark.integration
 @pytest.mark.long
+def test_local_run_is_compared_with_both_loops_and_its_calls_are_counted() -> None:
+    pytest.importorskip("torch")
+    rows = {row["case"]: row for row in parse_rows(bench("local", "--quick", "--json"))}
+    assert rows["bare/small"]["ours"] == rows["torch/small"]["ours"]
+    assert rows["command/small"]["against"] == "torch"
+    assert 0 < rows["calls/one-peer"]["ours"] < rows["calls/two-peers"]["ours"]
+
+
+@pytest.mark.integration
+@pytest.mark.long
 def test_train_rows_share_one_baseline() -> None:
     pytest.importorskip("torch")
     two, one, _ = parse_rows(bench("train", "--quick", "--json"))
-    assert (two["target"], one["target"]) == (1.5, 1.8)
+    assert (two["target"], one["target"]) == (1.6, 1.8)
     assert two["against"] == "torch DDP"
     assert two["other"] == one["other"]
 

@@ -1,0 +1,1 @@
+"""A directory for PYTHONPATH, which makes a process count its Python calls."""
