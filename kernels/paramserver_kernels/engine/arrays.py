@@ -67,7 +67,9 @@ class StagingArray(Protocol):
     def put(self, values: np.ndarray) -> None:
         """Copy `values` into the array's first rows, for the operations enqueued from now on.
 
-        `values` must not be modified until the next `wait`.
+        `values` must not be modified until the next `wait`. They may be the first rows of `host`, if
+        the caller has filled those while no enqueued operation needed the array. A device that shares
+        the allocation then copies nothing.
         """
 
     def fetch(self) -> None:

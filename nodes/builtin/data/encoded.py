@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Protocol
 
 import numpy as np
@@ -42,29 +43,37 @@ class Sparse:
         return len(self.indptr) - 1
 
     def __getitem__(self, rows: Rows) -> Sparse:
-        starts, stops = self.indptr[:-1][rows], self.indptr[1:][rows]
-        lengths = stops - starts
-        indptr = offsets(lengths)
         entries: Rows
         length = 0
-        if isinstance(rows, slice) and rows.step in (None, 1):
-            entries = slice(starts[0], stops[-1]) if len(starts) else slice(0)
-        elif len(starts) and lengths[0] > 1 and (lengths == lengths[0]).all():
-            entries, length = starts, int(lengths[0])  # copy whole rows, instead of each entry
+        if not isinstance(rows, slice) and self._common_length:
+            length = self._common_length  # copy whole rows, instead of each entry
+            entries, indptr = rows, np.arange(0, len(rows) * length + 1, length)
         else:
-            entries = np.repeat(starts - indptr[:-1], lengths)
-            entries += np.arange(indptr[-1])
+            entries, indptr = self._locate(rows)
 
         def select(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
             if array.strides == (0,) and len(array):  # as in a block whose values are all 1
                 return np.full(indptr[-1], array[0])
-            if not length:
-                return take(array, entries)
-            shape = len(array) - length + 1, length
-            windows = np.lib.stride_tricks.as_strided(array, shape, array.strides * 2)
-            return windows[entries].reshape(-1)
+            return take(array.reshape(-1, length) if length else array, entries).reshape(-1)
 
         return Sparse(indptr, select(self.indices), select(self.values), self.width)
+
+    @cached_property
+    def _common_length(self) -> int:
+        """The number of entries in every row, as with one-hot columns; 0 if the rows differ."""
+        lengths = np.diff(self.indptr)
+        return int(lengths[0]) if len(lengths) and (lengths == lengths[0]).all() else 0
+
+    def _locate(self, rows: Rows) -> tuple[Rows, npt.NDArray[np.int64]]:
+        """Return the positions of the entries of ``rows``, and the `indptr` of those rows alone."""
+        starts, stops = self.indptr[:-1][rows], self.indptr[1:][rows]
+        lengths = stops - starts
+        indptr = offsets(lengths)
+        if isinstance(rows, slice) and rows.step in (None, 1):
+            return slice(starts[0], stops[-1]) if len(starts) else slice(0), indptr
+        entries = np.repeat(starts - indptr[:-1], lengths)
+        entries += np.arange(indptr[-1])
+        return entries, indptr
 
     @staticmethod
     def concatenate(parts: Sequence[Sparse]) -> Sparse:
@@ -209,18 +218,18 @@ class Encoded:
         Returns:
             float32 [rows, width].
         """
+        (rows, first), width = self.dense.shape, self.width
         if out is None:
-            out = np.empty((len(self), self.width), np.float32)
-        first = self.dense.shape[1]
-        dense = out if first == self.width else out[:, :first]
+            out = np.empty((rows, width), np.float32)
+        dense = out if first == width else out[:, :first]
         dense[...] = self.dense
         if scale != 1:
             dense *= np.float32(scale)  # twice as fast as converting within the multiplication
         if self.sparse is not None and self.sparse.width:
             assert out.flags.c_contiguous  # or `reshape` would copy
             out[:, first:] = 0
-            starts = np.arange(len(self)) * self.width + first
-            cells = np.repeat(starts, np.diff(self.sparse.indptr)) + self.sparse.indices
+            starts, indptr = np.arange(first, rows * width, width), self.sparse.indptr
+            cells = starts.repeat(indptr[1:] - indptr[:-1]) + self.sparse.indices
             np.add.at(out.reshape(-1), cells, self.sparse.values)
         return out
 

@@ -207,7 +207,7 @@ class ModelCompute:
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y, self._w = self._buffers(rows)
-        x, y, w = self._x[:rows], self._y[:rows], self._w[:rows]
+        x, y, w = self._learner.input_buffer(rows), self._y[:rows], self._w[:rows]
         self._read(split, epoch, span, x, y, w)
         return x, y, w, None
 

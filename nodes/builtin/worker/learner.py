@@ -136,6 +136,14 @@ class Learner:
         self._replays.clear()
         self._host.release_buffers()
 
+    def input_buffer(self, rows: int) -> Floats:
+        """Return a float32 [rows, inputs] array to fill and pass to the next `gradient` or `evaluate`.
+
+        A CPU device computes directly in this array, so the minibatch is not copied again.
+        """
+        self._reserve(rows)
+        return self._input.host[:rows]
+
     def gradient(
         self,
         weights: Floats | None,
@@ -494,9 +502,7 @@ class Learner:
             raise ModelError("the minibatch is empty")
         if len(y) != rows:
             raise ModelError(f"{rows} rows of inputs with {len(y)} of targets")
-        if rows > self._max_batch:
-            self._engine.wait()  # for steps that still use the present buffers
-            self._allocate(rows)
+        self._reserve(rows)
         if (buffers := self._activations.sparse) is not None:
             if sparse is None or len(sparse.batch) != rows:
                 raise ModelError(f"the model needs the ids of all {rows} examples")
@@ -528,6 +534,12 @@ class Learner:
     def _stage_at(self, position: BatchPosition) -> int | None:
         """Return the index of the pretraining stage at ``position``, or None outside pretraining."""
         return None if self._pretraining is None else self._pretraining.stage_at(position.epoch)
+
+    def _reserve(self, rows: int) -> None:
+        """Enlarge the buffers if a minibatch of ``rows`` examples does not fit."""
+        if rows > self._max_batch:
+            self._engine.wait()  # for steps that still use the present buffers
+            self._allocate(rows)
 
     def _allocate(self, rows: int) -> None:
         """Allocate the buffers for minibatches of up to ``rows`` examples."""
