@@ -6,6 +6,7 @@ protocol and no configuration key. Each stands alone; `timing` is the one to rea
     timing            the timeouts and intervals of all protocols, and how they relate
     clock             a clock that leaves out the pauses of this process
     waiting, loop     backoff, conditions and task cancellation; running the event loop
+    serial_executor   a thread that runs an event loop's blocking calls in order
     identity          the names and incarnations of peers
     hosts             DNS lookups and TCP connections
     files             atomic writes, and reads that cannot hang on special files
@@ -24,7 +25,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.base.arrays import Doubles, Floats, aligned, to_builtin, to_scalar
+    from paramserver.base.arrays import Doubles, Floats, address_of, aligned, to_builtin, to_scalar
     from paramserver.base.clock import Clock, PauseAwareClock
     from paramserver.base.extras import import_optional
     from paramserver.base.files import (
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from paramserver.base.line_writer import LineWriter, nonblocking_echo
     from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
     from paramserver.base.package_names import INSTALL_ROOT, foreign_owner, safe_path
+    from paramserver.base.serial_executor import SerialExecutor
     from paramserver.base.spans import Span
     from paramserver.base.spark_errors import describe_failure, translate_spark_errors
     from paramserver.base.timing import (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,8 +19,12 @@ ALIGNMENT = 128
 def aligned(count: int) -> Floats:
     """Return an uninitialized float32 array of shape [count], aligned to `ALIGNMENT` bytes."""
     raw = np.empty(count * 4 + ALIGNMENT, dtype=np.uint8)
-    skip = -raw.ctypes.data % ALIGNMENT
-    return raw[skip : skip + count * 4].view(np.float32)
+    return np.frombuffer(raw, np.float32, count, -address_of(raw.data) % ALIGNMENT)
+
+
+def address_of(memory: memoryview) -> int:
+    """Return the address of writable ``memory`` that is not empty."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
 def to_scalar(value: Any) -> Any:

@@ -85,6 +85,18 @@ class Notifier:
 
         return unsubscribe
 
+    def add_waiter(
+        self, loop: asyncio.AbstractEventLoop, topic: str | None
+    ) -> asyncio.Future[None]:
+        """Return a future that the next `notify` of ``topic`` resolves."""
+        waiter: asyncio.Future[None] = loop.create_future()
+        self._waiters[waiter] = topic
+        return waiter
+
+    def remove_waiter(self, waiter: asyncio.Future[None]) -> None:
+        """Forget a future of `add_waiter`, whether or not it has been resolved."""
+        self._waiters.pop(waiter, None)
+
     async def until(
         self, predicate: Callable[[], bool], seconds: float, topic: str | None = None
     ) -> bool:
@@ -98,14 +110,13 @@ class Notifier:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         while loop.time() < deadline:
-            waiter: asyncio.Future[None] = loop.create_future()
-            self._waiters[waiter] = topic
+            waiter = self.add_waiter(loop, topic)
             timer = loop.call_at(deadline, _wake, waiter)
             try:
                 await waiter
             finally:
                 timer.cancel()
-                self._waiters.pop(waiter, None)
+                self.remove_waiter(waiter)
             if predicate():
                 return True
         return False
@@ -124,17 +135,28 @@ async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     enclosing `asyncio.timeout` raise CancelledError later.
     """
     coroutines = list(work)
-    if len(coroutines) == 1:
-        return [await coroutines[0]]
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    if len(coroutines) <= 1:
+        return [await coroutine for coroutine in coroutines]
+    loop = asyncio.get_running_loop()
+    tasks: list[asyncio.Task[T]] = [*map(loop.create_task, coroutines)]
+    ended, running = loop.create_future(), len(tasks)
+
+    def on_done(task: asyncio.Task[T]) -> None:
+        nonlocal running
+        running -= 1
+        has_failed = not task.cancelled() and task.exception() is not None
+        if (has_failed or not running) and not ended.done():
+            ended.set_result(has_failed)
+
     try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
-        if _errors(tasks):
+        for index in range(running):
+            tasks[index].add_done_callback(on_done)
+        if await ended:
             raise _preferred(_errors(tasks))
         return [task.result() for task in tasks]
     finally:
-        if running := [task for task in tasks if task.cancel()]:
-            await asyncio.gather(*running, return_exceptions=True)
+        if running:
+            await asyncio.gather(*[task for task in tasks if task.cancel()], return_exceptions=True)
         tasks.clear()  # a failed task and this frame would form a reference cycle
 
 

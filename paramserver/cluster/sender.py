@@ -100,7 +100,8 @@ class ReplicationSender(Generic[S]):
     def wake(self, stream: S) -> None:
         """Tell the send loop that ``stream`` may have new changes for the next replica in its chain."""
         self._pending[stream] = None
-        self._wake.set()
+        if stream not in self._active:
+            self._wake.set()
 
     def cancel_requests(self) -> None:
         """Cancel all requests in flight. Their streams resume only after a `wake`."""
@@ -130,7 +131,8 @@ class ReplicationSender(Generic[S]):
                 await asyncio.sleep(MIN_RETRY_DELAY)
         finally:
             self._active.discard(stream)
-            self._wake.set()
+            if stream in self._pending:
+                self._wake.set()
 
     async def request(
         self,

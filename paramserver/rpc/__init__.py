@@ -7,6 +7,8 @@ and the callers decide what to retry. Start reading at `network`, and then read 
     requests         requests and responses as handlers see them
     pool             a process's outgoing connections
     incoming         passes a connection's incoming requests to the handler
+    long_poll        holds an incoming request until a condition is met
+    pending          a connection's outgoing requests: their numbers, replies and timeouts
     inprocess        the channel from a peer to itself
     receive_budget   bounds the memory of incoming request bodies
     dial_monitor     tracks the addresses that cannot be reached
@@ -22,6 +24,7 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.rpc.dial_monitor import DialMonitor
     from paramserver.rpc.inprocess import LoopbackChannel
+    from paramserver.rpc.long_poll import DeferredResponse, LongPoll
     from paramserver.rpc.network import Channel, Listener, Network, Traffic
     from paramserver.rpc.pool import ConnectionPool
     from paramserver.rpc.receive_budget import ReceiveBudget, size_class

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from paramserver.errors import OutOfMemory, ParamserverError
+from paramserver.rpc.long_poll import DeferredResponse, LongPoll
 from paramserver.rpc.requests import Handler, Request, Response, to_failure
 from paramserver.rpc.wire.receiver import Frame
 from paramserver.rpc.wire.registry import decode
@@ -15,13 +17,15 @@ log = logging.getLogger(__name__)
 
 
 class IncomingRequests:
-    """The requests that one connection is serving; each asynchronous response runs in a task.
+    """The requests that one connection is serving.
+
+    A `DeferredResponse` is sent from a callback. Any other asynchronous response runs in a task.
 
     Args:
         loop: The event loop for those tasks.
         handler: Produces the response to a request.
         respond: Sends a response, given the request's number.
-        on_done: Called whenever a handler's task has finished.
+        on_done: Called whenever a handler's task or long poll has finished.
     """
 
     def __init__(
@@ -36,10 +40,11 @@ class IncomingRequests:
         self._respond = respond
         self._on_done = on_done
         self._tasks: set[asyncio.Task[None]] = set()
+        self._polls: dict[LongPoll, None] = {}
         self._closed = False
 
     def __len__(self) -> int:
-        return len(self._tasks)
+        return len(self._tasks) + len(self._polls)
 
     def receive(self, request: Request[object], frame: Frame) -> None:
         """Decode a request's message from ``frame``, and dispatch the request."""
@@ -51,13 +56,17 @@ class IncomingRequests:
         else:
             self.dispatch(request)
 
-    def dispatch(self, request: Request[object]) -> None:
-        """Call the handler, and send its response now or when it is ready."""
+    def dispatch(self, request: Request[object], handler: Handler | None = None) -> None:
+        """Call the connection's handler or ``handler``, and send the response when it is ready."""
         later = False
         try:
-            response = self._handler(request)
+            response = (handler or self._handler)(request)
             if isinstance(response, Response):
                 self._respond(request.number, response)
+            elif isinstance(response, DeferredResponse):
+                response.poll.start(self._loop, partial(self._on_poll_end, response))
+                self._polls[response.poll] = None
+                later = True
             else:
                 self._spawn(request, response)
                 later = True
@@ -66,6 +75,12 @@ class IncomingRequests:
         finally:
             if not later:
                 request.finish()
+
+    def _on_poll_end(self, deferred: DeferredResponse, is_ready: bool) -> None:
+        poll = deferred.poll
+        del self._polls[poll]
+        self.dispatch(poll.request, lambda _: deferred.respond(is_ready or poll.is_ready()))
+        self._on_done()
 
     def _spawn(self, request: Request[object], response: Awaitable[Response]) -> None:
         """Await an asynchronous response in a task; `_on_task_done` cleans up."""
@@ -118,6 +133,10 @@ class IncomingRequests:
         self._closed = True
         for task in self._tasks:
             task.cancel()
+        while self._polls:
+            poll, _ = self._polls.popitem()
+            poll.cancel()
+            poll.request.finish()
 
     async def ended(self) -> None:
         """Wait until all running handlers have finished, except a handler that calls this method."""

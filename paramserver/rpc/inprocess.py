@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from paramserver.base import Notifier
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
 from paramserver.rpc.incoming import IncomingRequests
+from paramserver.rpc.pending import PendingRequest, PendingRequests
 from paramserver.rpc.receive_budget import (
     ReceiveBudget,
     ReceiveBuffer,
     RequestBody,
-    UnpooledBody,
 )
 from paramserver.rpc.requests import (
     Buffer,
@@ -35,15 +34,6 @@ from paramserver.rpc.wire.registry import RequestMessage
 A = TypeVar("A")
 
 
-@dataclass(slots=True)
-class _Pending:
-    future: asyncio.Future[Any]
-    into: Sequence[memoryview]
-    on_progress: Callable[[int], None] | None
-    timeout: float
-    limit: asyncio.Timeout | None = None
-
-
 class LoopbackChannel:
     """A `paramserver.rpc.network.Channel` to a handler in the same process.
 
@@ -54,13 +44,11 @@ class LoopbackChannel:
 
     def __init__(self, me: Identity, handler: Handler, budget: ReceiveBudget) -> None:
         self.remote = me
-        self._incoming = IncomingRequests(
-            asyncio.get_running_loop(), handler, self._respond, lambda: None
-        )
+        self._loop = asyncio.get_running_loop()
+        self._incoming = IncomingRequests(self._loop, handler, self._respond, lambda: None)
         self._memory_freed = Notifier()
         self._quota = budget.quota(self._memory_freed.notify)
-        self._pending: dict[int, _Pending] = {}
-        self._number = 0
+        self._pending = PendingRequests(self._loop, self._timeout_error)
         self._changes = Notifier()
         self.closed = False
 
@@ -81,14 +69,12 @@ class LoopbackChannel:
 
         `paramserver.rpc.network.Channel.request` describes the arguments.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
         buffer: RequestBody | None = None
         if body:
             # Let requests to other peers go out first, so that they overlap with the work here.
             await asyncio.sleep(0)
             if message.body_by_reference and len(body) == 1:
-                buffer = UnpooledBody(byte_view(body[0]))
+                buffer = RequestBody(byte_view(body[0]))
                 buffer.by_reference = True
             else:
                 buffer = await self._copy(body, timeout)
@@ -96,20 +82,14 @@ class LoopbackChannel:
             if buffer is not None:
                 buffer.release()
             raise self._connection_error()
-        self._number = number = self._number + 1
-        future: asyncio.Future[A] = loop.create_future()
         views = [*map(byte_view, into or ())]
-        self._pending[number] = _Pending(future, views, on_progress, timeout)
+        number, future = self._pending.add(type(message), timeout, views, on_progress)
         try:
             self._incoming.dispatch(Request(self, message, buffer, number, attempt))
-            if not future.done():
-                async with asyncio.timeout_at(deadline) as self._pending[number].limit:
-                    await future
-            return future.result()
-        except TimeoutError:
-            raise self._timeout_error(message, timeout) from None
+            reply: A = await future
+            return reply
         finally:
-            del self._pending[number]
+            self._pending.remove(number)
             del future  # a failed future and this frame would form a reference cycle
 
     async def _copy(self, body: Sequence[Buffer], timeout: float) -> ReceiveBuffer:
@@ -146,11 +126,11 @@ class LoopbackChannel:
         """Deliver the handler's response, and copy its body if the requester is still waiting."""
         pending = self._pending.get(number)
         try:
-            if pending is None or pending.future.done():
+            if pending is None:
                 return
             if isinstance(response.message, Failure):
                 pending.future.set_exception(from_failure(response.message))
-            elif not fill(pending.into, response.body):
+            elif not fill(pending.into or (), response.body):
                 name = type(response.message).__name__
                 pending.future.set_exception(BadMessage(f"{name} has a body of the wrong length"))
             else:
@@ -169,8 +149,7 @@ class LoopbackChannel:
         pending = self._pending.get(number)
         if pending is None:
             return
-        if pending.limit is not None and not pending.limit.expired():
-            pending.limit.reschedule(asyncio.get_running_loop().time() + pending.timeout)
+        pending.deadline = self._loop.time() + pending.timeout
         if pending.on_progress is not None:
             pending.on_progress(progress.size)
 
@@ -189,9 +168,7 @@ class LoopbackChannel:
         """Close the channel and fail all pending requests."""
         if not self.closed:
             self.closed = True
-            for pending in self._pending.values():
-                if not pending.future.done():
-                    pending.future.set_exception(self._connection_error())
+            self._pending.fail(self._connection_error)
             self._incoming.cancel()
             self._changes.notify()
         await self._incoming.ended()
@@ -201,8 +178,8 @@ class LoopbackChannel:
             f"{self.remote.name} is shutting down and no longer serves local requests"
         )
 
-    def _timeout_error(self, message: object, timeout: float) -> DeadlineExceeded:
+    def _timeout_error(self, pending: PendingRequest) -> DeadlineExceeded:
         return DeadlineExceeded(
-            f"no reply to {type(message).__name__} within {timeout:.1f} s from {self.remote.name} "
+            f"no reply to {pending.name} within {pending.timeout:.1f} s from {self.remote.name} "
             "(this process): raise cluster.timeout"
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import abc
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
@@ -36,8 +35,12 @@ Reading faster than the handlers work would only fill memory.
 """
 
 
-class RequestBody(abc.ABC):
-    """A request's body in one contiguous buffer, unless its message `accepts_pieces`."""
+class RequestBody:
+    """A request's body in one contiguous buffer, unless its message `accepts_pieces`.
+
+    Only a `ReceiveBuffer` counts against the `ReceiveBudget`. Any other body is either small or still
+    in its sender's memory.
+    """
 
     by_reference = False
     """True if the body is in an array of its sender, where keeping it holds up nothing."""
@@ -46,9 +49,8 @@ class RequestBody(abc.ABC):
         self.view = view
         self.views: Sequence[memoryview] = [view]
 
-    @abc.abstractmethod
     def release(self) -> None:
-        """Release the buffer. Idempotent."""
+        """Release the buffer, if it is pooled or shared. Idempotent."""
 
     def retain_floats(self) -> list[Floats] | None:
         """Return the body's pieces as float32 arrays, which own their memory until they are collected.
@@ -56,16 +58,6 @@ class RequestBody(abc.ABC):
         Returns None if the memory is needed for other requests; the caller must copy it then.
         """
         return None
-
-
-class UnpooledBody(RequestBody):
-    """A request body that does not count against the memory limit of the `ReceiveBudget`.
-
-    Such a body is either small or still in its sender's memory.
-    """
-
-    def release(self) -> None:
-        """Do nothing: the buffer is not pooled."""
 
 
 class ReceiveBuffer(RequestBody):

@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
 
-from paramserver.base import Floats, Notifier
+from paramserver.base import Floats
 from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.wire.handshake import Identity
@@ -101,38 +101,6 @@ class Request(Generic[M_co]):
     def __repr__(self) -> str:
         name = type(self.message).__name__
         return f"<Request {name} + {len(self.body)} bytes from {self.connection.remote.name}>"
-
-    async def wait_until(
-        self,
-        predicate: Callable[[], bool],
-        changes: Notifier,
-        timeout: float,
-        transferred: Callable[[], int],
-        topic: str | None = None,
-    ) -> bool:
-        """Wait for a condition that depends on a transfer, and relay its progress to the requester.
-
-        Args:
-            predicate: The condition.
-            changes: Notified when ``predicate`` or ``transferred`` may have changed.
-            timeout: Seconds to wait without progress.
-            transferred: Returns a running count of transferred bytes.
-            topic: See `Notifier`.
-
-        Returns:
-            True if the condition holds, False on timeout.
-        """
-        seen = transferred()
-
-        def changed() -> bool:
-            return predicate() or transferred() > seen
-
-        while await changes.until(changed, timeout, topic):
-            if predicate():
-                return True
-            self.connection.send_progress(Progress(transferred() - seen), self.number)
-            seen = transferred()
-        return False
 
     def keep(self) -> BodySink:
         """Keep the request's body in memory after the handler returns, and return its buffer.
@@ -252,7 +220,7 @@ def fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
 
     An empty body leaves the buffers unchanged.
     """
-    pieces = [byte_view(piece) for piece in body]
+    pieces = [*map(byte_view, body)]
     length = sum(map(len, pieces))
     if length and length != sum(map(len, into)):
         return False

@@ -11,13 +11,12 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
-from paramserver.base import MIN_RETRY_DELAY, Notifier
+from paramserver.base import MIN_RETRY_DELAY, Notifier, SerialExecutor
 from paramserver.config import TableSpec
 from paramserver.errors import (
     ConnectionLost,
@@ -91,7 +90,7 @@ class Applier:
         self._numpy = open_optimizer_device("numpy")
         self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # device runners, LRU order
         self._inline_runners: dict[OptimizerSpec, OptimizerRunner] = {}  # bit-identical, in NumPy
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="applier")
+        self._thread = SerialExecutor("applier")
         self._queue: list[_QueuedWork] = []
         self._out_of_memory: set[ShardTable] = set()  # tables waiting for a retry
         self._decoding = WeakKeyDictionary[ShardTable, asyncio.Lock]()

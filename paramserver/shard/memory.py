@@ -22,7 +22,7 @@ The body of a request is not the shard's array: it belongs to the transport. See
 
 from __future__ import annotations
 
-from weakref import WeakSet
+import weakref
 
 import numpy as np
 
@@ -81,9 +81,10 @@ class ArrayBase:
             self._free.append(self._memory)
 
 
-def tracked_view(array: Floats, views: WeakSet[ArrayBase]) -> Floats:
+def tracked_view(array: Floats, views: set[object]) -> Floats:
     """Return a view of ``array``. ``views`` is not empty as long as it or any view of it exists."""
-    views.add(base := ArrayBase(array, [], 0))
+    base = ArrayBase(array, [], 0)
+    views.add(weakref.ref(base, views.discard))
     return np.asarray(base)
 
 

@@ -26,10 +26,10 @@ def has_reached(
         Moved: This shard has lost a slice, so the client should ask the new primary.
     """
     table.raise_if_moved(slices)
-    return all(
-        s.committed is not None and (s.step if uncommitted else s.committed.step) >= step
-        for s in slices
-    )
+    for slice_ in slices:
+        if slice_.committed is None or (slice_ if uncommitted else slice_.committed).step < step:
+            return False
+    return True
 
 
 def gradient_condition(table: ShardTable, slices: Sequence[Slice], step: int) -> Callable[[], bool]:
@@ -83,9 +83,12 @@ def weights_of(
     slices: Sequence[Slice], step: int | None, *, uncommitted: bool
 ) -> tuple[list[SliceVersion], list[memoryview]]:
     """Return the versions of the slices' weights for a reply, and their bytes without a copy."""
-    found = [(slice_, slice_.version(step, uncommitted=uncommitted)) for slice_ in slices]
-    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in found]
-    return versions, [version.array.data.cast("B") for _, version in found]
+    versions, body = [], []
+    for slice_ in slices:
+        weights = slice_.version(step, uncommitted=uncommitted)
+        versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
+        body.append(weights.array.data.cast("B"))
+    return versions, body
 
 
 def push_reply(push: SequencedPush, *, committed: bool) -> Response:

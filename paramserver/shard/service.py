@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 
 import numpy as np
 
-from paramserver.base import Floats, PeerId, precise_clock, report_interval
+from paramserver.base import Clock, Floats, PeerId, precise_clock, report_interval
 from paramserver.cluster import ClusterMap, positions_of, table_bytes
 from paramserver.config import Rows, shadow_bytes
 from paramserver.errors import (
@@ -22,8 +22,10 @@ from paramserver.errors import (
     WrongAttempt,
 )
 from paramserver.rpc import (
+    DeferredResponse,
     Handler,
     HandlerResult,
+    LongPoll,
     Request,
     Response,
     await_response,
@@ -111,6 +113,10 @@ class Shard:
 
     def __repr__(self) -> str:
         return f"<Shard {self._me}: {self._store!r}>"
+
+    @cached_property
+    def _now(self) -> Clock:
+        return precise_clock()
 
     @property
     def handlers(self) -> dict[type, Handler]:
@@ -206,26 +212,6 @@ class Shard:
         table = self._table(request, name)
         return table, self._store.find(table, refs)
 
-    async def _wait_for(
-        self,
-        request: AnyRequest,
-        table: ShardTable,
-        ready: Callable[[], bool],
-        wait: float = math.inf,
-    ) -> bool:
-        """Hold a request until ``ready()`` is true, and return False if that takes too long.
-
-        The timeout starts over as long as the table's replication makes progress.
-        """
-
-        def transferred() -> int:
-            return table.replication.transferred if table.replication is not None else 0
-
-        timeout = min(wait, self._wait)
-        return await request.wait_until(
-            ready, self._applier.published, timeout, transferred, table.name
-        )
-
     def _reply_when(
         self,
         request: AnyRequest,
@@ -236,28 +222,25 @@ class Shard:
     ) -> HandlerResult:
         """Answer a request with ``reply`` as soon as ``ready()`` is true, or when the wait times out.
 
-        ``reply`` receives whether the condition was met.
-        """
-        return reply(True) if ready() else self._long_poll(request, table, ready, reply, wait)
-
-    async def _long_poll(
-        self,
-        request: AnyRequest,
-        table: ShardTable,
-        ready: Callable[[], bool],
-        reply: Responder,
-        wait: float = math.inf,
-    ) -> Response:
-        """Wait for ``ready()`` up to the long-poll timeout or ``wait`` seconds; reply either way.
+        ``reply`` receives whether the condition was met. The wait takes at most ``wait`` seconds or the
+        long-poll timeout, and starts over as long as the table's replication makes progress.
 
         Raises:
             Rejected: The condition is not met and the table is stopped.
         """
-        await self._wait_for(request, table, lambda: ready() or table.stopped is not None, wait)
-        is_ready = ready()
-        if not is_ready:
+        if ready():
+            return reply(True)
+        table.raise_if_stopped()
+
+        def is_ready() -> bool:
+            if ready():
+                return True
             table.raise_if_stopped()
-        return await await_response(reply(is_ready))
+            return False
+
+        changes, timeout = self._applier.published, min(wait, self._wait)
+        poll = LongPoll(request, is_ready, changes, timeout, table.transferred, table.name)
+        return DeferredResponse(poll, reply)
 
     def _after_commit(
         self,
@@ -395,8 +378,16 @@ class Shard:
         """
         leased = partial(replication.has_read_lease, slices)
         committed = replication.commit_condition(slices)
-        ready = await self._wait_for(request, table, lambda: leased() or committed())
-        ready = ready and await self._applier.published.until(leased, self._wait)
+        changes = self._applier.published
+        poll = LongPoll(
+            request,
+            lambda: leased() or committed(),
+            changes,
+            self._wait,
+            table.transferred,
+            table.name,
+        )
+        ready = await poll.wait() and await changes.until(leased, self._wait)
         return await await_response(read(ready))
 
     # Pushes
@@ -469,7 +460,7 @@ class Shard:
                 request, table, slices, lambda: replies.push_reply(push, committed=True)
             )
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
-        return self._long_poll(
+        return self._reply_when(
             request,
             table,
             push.original_finished,
@@ -606,26 +597,33 @@ class Shard:
         return compressed.after_decoding(self._applier, table, slices, count, request.body, then)
 
     def _decoded_sums(self, request: Request[PushSums], decoded: Floats | None) -> HandlerResult:
-        message, arrived = request.message, precise_clock()()
+        message, arrived = request.message, self._now()
         table, slices = self._find(request, message.table, message.slices)
         counts = [subtree.rows for subtree in message.subtrees]
         values, rows = self._pushed(request, table, slices, counts, decoded)
         if message.bound is not None and request.by_reference and decoded is None:
-            return self._accept_sums(request, values, rows, message.bound, arrived)
-        if values.size > MAX_INLINE_NORM_SIZE and decoded is None:  # see `Applier.decode_push`
+            norm = message.bound
+        elif values.size > MAX_INLINE_NORM_SIZE and decoded is None:  # see `Applier.decode_push`
             return self._push_large_sums(request, values, rows, arrived)
-        return self._accept_sums(request, values, rows, euclidean_norm(values), arrived)
+        else:
+            norm = euclidean_norm(values)
+        return self._accept_sums(request, table, slices, values, rows, norm, arrived)
 
     async def _push_large_sums(
         self, request: Request[PushSums], values: Floats, rows: list[list[Rows]], arrived: float
     ) -> Response:
         """Accept a large BSP push, after computing its norm on a thread to spare the event loop."""
         norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, values)
-        return await await_response(self._accept_sums(request, values, rows, norm, arrived))
+        table, slices = self._find(request, request.message.table, request.message.slices)
+        return await await_response(
+            self._accept_sums(request, table, slices, values, rows, norm, arrived)
+        )
 
     def _accept_sums(
         self,
         request: Request[PushSums],
+        table: ShardTable,
+        slices: Sequence[Slice],
         values: Floats,
         rows: list[list[Rows]],
         norm: float,
@@ -645,7 +643,6 @@ class Shard:
         for an early reply in step 6.
         """
         message = request.message
-        table, slices = self._find(request, message.table, message.slices)
         if table.update_limit is not None and any(s.step <= message.step for s in slices):
             table.raise_if_paused(message.step)
         if math.isnan(norm):
@@ -666,7 +663,8 @@ class Shard:
             new = accept_sums(table, message, slices, values, norm, body, rows, encoded)
         finally:
             body.release()
-        self._advance(table, new)
+        if new:
+            self._advance(table, new)
         if message.norm is not None:
             self._apply_unblocked_steps()
         step, has_solver = message.step, table.spec.combine == "solver"
@@ -677,26 +675,25 @@ class Shard:
             is_closed = partial(replies.has_reached, table, slices, step + 1, uncommitted=early)
 
         def is_measured() -> bool:
-            return message.measure and all(
-                s.step > step or s.sums.square is not None for s in slices
-            )
+            return all(s.step > step or s.sums.square is not None for s in slices)
 
-        def ready() -> bool:
-            # If the request covers only part of the table, the client needs these slices' squares to
-            # compute the norm. It must hear from every primary, to notice one that has lost its sums.
-            return is_closed() or (len(slices) < table.spec.slices and is_measured())
+        # If the request covers only part of the table, the client needs these slices' squares to
+        # compute the norm. It must hear from every primary, to notice one that has lost its sums.
+        needs_squares = message.measure and len(slices) < table.spec.slices
+        ready = (lambda: is_closed() or is_measured()) if needs_squares else is_closed
 
         def reply(is_ready: bool) -> Response:
-            closed = is_ready and is_closed()
+            closed = is_ready and (not needs_squares or is_closed())
+            has_squares = is_ready and message.measure and is_measured()
             returned = slices if closed and message.return_weights and not has_solver else ()
             versions, weights = replies.weights_of(returned, step + 1, uncommitted=early)
             outcome = PushSumsReply(
                 closed,
                 committed=step + 1 if closed and has_solver else replies.committed_step(slices),
                 duplicates=len(slices) - len(new),
-                held=precise_clock()() - arrived,
+                held=self._now() - arrived,
                 versions=versions,
-                squares=[s.square_of(step) for s in slices] if is_ready and is_measured() else [],
+                squares=[s.square_of(step) for s in slices] if has_squares else [],
             )
             return Response(outcome, weights)
 

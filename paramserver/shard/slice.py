@@ -6,12 +6,11 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
-from weakref import WeakSet
 
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
-from paramserver.shard.memory import ArrayBase, ArrayPool, allocate, tracked_view
+from paramserver.shard.memory import ArrayPool, tracked_view
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.vectors.store import Vectors
@@ -39,7 +38,6 @@ DEMOTED = -1
 
 No request has this version, so the slice is not served.
 """
-_FOREVER = ArrayBase(allocate(0), [], 0)
 
 
 class Weights(NamedTuple):
@@ -132,7 +130,7 @@ class SliceState:
         self.vectors = Vectors()
         self.rows: RowPartition | None = None
         self.last_update: LastUpdate | None = None
-        self._state_views = WeakSet[ArrayBase]()
+        self._state_views = set[object]()
 
     @property
     def weights(self) -> Weights:
@@ -151,11 +149,11 @@ class SliceState:
 
     def replace_state(self, state: tuple[Floats, ...]) -> None:
         """Install optimizer state that is in new arrays."""
-        self.state, self._state_views = state, WeakSet()
+        self.state, self._state_views = state, set()
 
     def disown_state(self) -> None:
         """Make an update copy the optimizer state, because it is in another process's memory."""
-        self._state_views.add(_FOREVER)
+        self._state_views.add("another process")
 
     @property
     def is_state_shared(self) -> bool:

@@ -139,6 +139,10 @@ class ShardTable:
         has_backups = self.replication is None or self.replication.has_backups
         return self.has_steps and has_backups and not self.in_transition
 
+    def transferred(self) -> int:
+        """Return a running count of the bytes that slow transfers to the backups have moved."""
+        return self.replication.transferred if self.replication is not None else 0
+
     def replays_steps(self, slice_: Slice) -> bool:
         """Return True if the gradients of a slice's steps are to be kept for its backup."""
         return self.replication is not None and self.replication.replays_steps(slice_)

@@ -25,7 +25,7 @@ from paramserver.checkpoint.tables.catalog import list_tables, table_log, with_a
 from paramserver.checkpoint.tables.holders import list_holders
 from paramserver.cluster import MapView, TableStorage
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.rpc import LongPoll, Request, Response, collect_handlers, handles
 from paramserver.shard import DEMOTED, Applier, ShardTable, Slice, SliceStore
 from paramserver.shard.messages import CountUnloaded, SlicesLeft
 
@@ -174,12 +174,14 @@ class SliceLoader:
             return Response(TransferStatus(None, pending))
         replication = table.replication
         assert replication is not None
-        if not await request.wait_until(
+        poll = LongPoll(
+            request,
             replication.commit_condition(slices),
             published,
             self._wait,
             lambda: replication.transferred,
-        ):
+        )
+        if not await poll.wait():
             raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
         return Response(TransferStatus([], []))
 

@@ -27,7 +27,7 @@ from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, write_s
 from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay, RelayedFiles
 from paramserver.cluster import MapView
 from paramserver.errors import NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.rpc import LongPoll, Request, Response, collect_handlers, handles
 from paramserver.shard import (
     Applier,
     PinAtWork,
@@ -241,9 +241,14 @@ class SliceWriter:
         A primary that has been replaced would lack the pushes that its successor has acknowledged.
         """
         table = work.table
-        if not await request.wait_until(
-            _confirmation(table, work), self.applier.published, self._wait, lambda: _sent(table)
-        ):
+        poll = LongPoll(
+            request,
+            _confirmation(table, work),
+            self.applier.published,
+            self._wait,
+            table.transferred,
+        )
+        if not await poll.wait():
             raise _unconfirmed(table)
         self._session(table.name, request.message.checkpoint)
 
@@ -351,7 +356,7 @@ class SliceWriter:
             raise NotReady(f"a step of table {table.name!r} has reached only some of its slices")
         if work.behind and exact and work.is_settled:
             raise NotReady(f"table {table.name!r} changed faster than its checkpoint began: retry")
-        if not await self._wait_for(_confirmation(table, work), lambda: _sent(table)):
+        if not await self._wait_for(_confirmation(table, work), table.transferred):
             raise _unconfirmed(table)
 
     async def _wait_for(self, condition: Callable[[], bool], progress: Callable[[], int]) -> bool:
@@ -416,10 +421,6 @@ class SliceWriter:
 def _confirmation(table: ShardTable, work: PinWork) -> Callable[[], bool]:
     assert table.replication is not None
     return table.replication.confirm_condition(work.slices)
-
-
-def _sent(table: ShardTable) -> int:
-    return table.replication.transferred if table.replication is not None else 0
 
 
 def _unconfirmed(table: ShardTable) -> NotReady:

@@ -7,7 +7,6 @@ The format of the bytes is defined in `paramserver.rpc.wire`. Start reading at `
     server          accepts connections
     gateway         reaches all peers of a machine through one port
     connection      runs the handshake, and multiplexes requests and replies
-    pending         tracks outgoing requests and their timeouts
     frame_stream    reads and writes frames, applies backpressure, and closes the stream
     liveness        detects dead connections
     sender          writes frames without copying their bodies

@@ -12,7 +12,6 @@ The memory outlives this process for as long as a receiver has it mapped.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import mmap
 import os
 import resource
@@ -22,7 +21,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver.base import Floats, aligned
+from paramserver.base import Floats, address_of, aligned
 from paramserver_kernels.operating_system import (
     HAS_MEMFD,
     allocate_pages,
@@ -59,7 +58,7 @@ class Arena:
     def _allocate(self, size: int) -> Floats:
         if self.descriptor < 0:
             self.descriptor, self._memory = create_memfd("arena", physical_memory())
-            self._address, self._process = _address_of(self._memory), os.getpid()
+            self._address, self._process = address_of(memoryview(self._memory)), os.getpid()
         length = -(-4 * size // mmap.PAGESIZE) * mmap.PAGESIZE
         unused = self._unused.setdefault(length, [])
         start = unused[-1] if unused else self._end
@@ -82,15 +81,13 @@ class Arena:
 
     def offsets(self, pieces: Sequence[memoryview]) -> list[int]:
         """Return the offset of each piece in the arena, or an empty list unless all are in it."""
-        found = [
-            _address_of(piece) - self._address for piece in pieces if piece and not piece.readonly
-        ]
-        is_inside = len(found) == len(pieces) and all(0 <= at < self._end for at in found)
-        return found if is_inside else []
-
-
-def _address_of(memory: memoryview | mmap.mmap) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+        found = []
+        for piece in pieces:
+            offset = address_of(piece) - self._address if piece and not piece.readonly else -1
+            if not 0 <= offset < self._end:
+                return []
+            found.append(offset)
+        return found
 
 
 ARENA = Arena()

@@ -1,6 +1,6 @@
 """A connection: multiplexes requests and replies over one stream of frames.
 
-Client and server use the same class. `paramserver.rpc.tcp.pending` tracks outgoing requests,
+Client and server use the same class. `paramserver.rpc.pending` tracks outgoing requests,
 `paramserver.rpc.incoming` incoming ones, and `paramserver.rpc.tcp.liveness` detects a
 dead remote end.
 """
@@ -24,12 +24,13 @@ from paramserver.errors import (
 )
 from paramserver.rpc.incoming import IncomingRequests
 from paramserver.rpc.network import Traffic
+from paramserver.rpc.pending import PendingRequest, PendingRequests, RequesterMemory
 from paramserver.rpc.receive_budget import (
     MAX_SMALL_BODY,
     BodyProgress,
     ReceiveBudget,
     ReceiveQuota,
-    UnpooledBody,
+    RequestBody,
 )
 from paramserver.rpc.requests import (
     Buffer,
@@ -48,7 +49,6 @@ from paramserver.rpc.tcp.liveness import (
     SERVER_IDLE_TICKS,
     idle_timeout_for,
 )
-from paramserver.rpc.tcp.pending import PendingRequest, PendingRequests, RequesterMemory
 from paramserver.rpc.tcp.same_host import is_same_user, peer_pid
 from paramserver.rpc.tcp.shared_memory import (
     MAX_REF_SIZE,
@@ -304,8 +304,8 @@ class Connection(FrameStream):
             self._sender.shm_writer = self._shm_writer
             self._shm_writer.has_arena = opened.arena or None
 
-    def _resolve_shared_body(self, frame: Frame) -> Frame:
-        """Return ``frame`` with its shared memory reference replaced by the actual body.
+    def _resolve_shared_body(self, frame: Frame) -> BodySink:
+        """Return the actual body of a frame that carries a reference to shared memory.
 
         Raises:
             BadMessage: The reference is invalid, or the body has an unexpected length.
@@ -313,14 +313,13 @@ class Connection(FrameStream):
         if self._shm_reader is None or frame.sink is None:
             raise BadMessage(f"frame refers to shared memory that is not mapped: {frame.header}")
         body = self._shm_reader.body(frame.sink.views[0], self._limits.body)
-        header = frame.header._replace(body=sum(map(len, body.views)))
-        if not header.flags & _REPLY:
-            return Frame(header, frame.meta, body)
-        sink = self._pending.choose_sink(header, self.remote.name)
+        if not frame.header.flags & _REPLY:
+            return body
+        sink = self._pending.choose_sink(frame.header, sum(map(len, body.views)), self.remote.name)
         if isinstance(sink, RequesterMemory):
             fill(sink.views, body.views)
         body.release()
-        return Frame(header, frame.meta, sink)
+        return sink
 
     # Receiving
 
@@ -328,13 +327,13 @@ class Connection(FrameStream):
         if header.flags & _SHARED_BODY:
             if header.body > MAX_REF_SIZE:
                 raise BadMessage(f"invalid shared memory reference: {header}")
-            return UnpooledBody(memoryview(bytearray(header.body)))
+            return RequestBody(memoryview(bytearray(header.body)))
         if header.flags & _REPLY:
-            return self._pending.choose_sink(header, self.remote.name)
+            return self._pending.choose_sink(header, header.body, self.remote.name)
         if self._quota is None or header.request == 0:
             raise BadMessage(f"unexpected frame body: {header}")
         if header.body <= MAX_SMALL_BODY:
-            return UnpooledBody(memoryview(bytearray(header.body)))
+            return RequestBody(memoryview(bytearray(header.body)))
         return self._quota.acquire(header.body)
 
     @property
@@ -360,7 +359,7 @@ class Connection(FrameStream):
         if self._shm_writer is not None and self._shm_writer.references:
             self._shm_writer.reclaim()  # before a reply lets the requester reuse its array
         if header.flags & _SHARED_BODY:
-            frame = self._resolve_shared_body(frame)
+            frame.sink = self._resolve_shared_body(frame)
         if not self.opened.done():
             self._handle_handshake(frame)
         elif header.flags & _REPLY:

@@ -176,11 +176,12 @@ class ShmWriter:
 
 def is_referenced(array: Floats) -> bool:
     """Return True if another process may still read any part of ``array``."""
-    shared = [
-        offset for writer in [*_SHARING_WRITERS] for offset, _ in [*writer.references.values()]
-    ]
-    starts = ARENA.offsets([array.data]) if shared else []
-    return any(0 <= offset - start < array.nbytes for start in starts for offset in shared)
+    for start in ARENA.offsets([array.data]) if _SHARING_WRITERS else ():
+        for writer in [*_SHARING_WRITERS]:
+            for offset, _ in [*writer.references.values()]:
+                if 0 <= offset - start < array.nbytes:
+                    return True
+    return False
 
 
 class _Piece:

@@ -12,7 +12,15 @@ from paramserver.base import Notifier, PeerId, Span
 from paramserver.cluster import ClusterMap
 from paramserver.config import is_subtree
 from paramserver.errors import BadMessage, Evicted, Moved
-from paramserver.rpc import HandlerResult, Request, Response, handles, size_class
+from paramserver.rpc import (
+    DeferredResponse,
+    HandlerResult,
+    LongPoll,
+    Request,
+    Response,
+    handles,
+    size_class,
+)
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.reducer.chunks import (
     Addition,
@@ -142,21 +150,17 @@ class Reducer:
             self._settle(reduction, ref, chunk)
             if not ref.number and message.rank == message.live[0]:
                 self._changes.notify("0")  # others may be waiting in a different collective
-        if chunk is None or chunk.is_ready:
+        if chunk is None:
             return _reply(message, reduction, chunk)
-        return self._long_poll(request, reduction, chunk)
-
-    async def _long_poll(
-        self, request: Request[AwaitTotal], reduction: Reduction, chunk: ReducedChunk
-    ) -> Response:
-        message, ref = request.message, request.message.chunk
 
         def has_reply() -> bool:
             self._reduction(request)
             return chunk.is_ready or reduction.oldest_label(ref, message.live[0]) is not None
 
-        await self._changes.until(has_reply, self._wait, str(ref.number))
-        return _reply(message, reduction, chunk)
+        if has_reply():
+            return _reply(message, reduction, chunk)
+        poll = LongPoll(request, has_reply, self._changes, self._wait, topic=str(ref.number))
+        return DeferredResponse(poll, lambda _: _reply(message, reduction, chunk))
 
     def _settle(self, reduction: Reduction, ref: ChunkRef, chunk: ReducedChunk) -> None:
         reduction.settle(ref, chunk)

@@ -96,31 +96,17 @@ class OutgoingBatch(NamedTuple):
         elif acked:
             self.local.commit()  # a new primary's first batch need not contain weights
 
-
-class MessageBudget:
-    """The remaining capacity of one replication message, in bytes and entries."""
-
-    def __init__(self) -> None:
-        self._bytes, self._entries = MAX_BODY_BYTES, MAX_ENTRIES
-
-    @property
-    def has_room(self) -> bool:
-        """True if another slice may be added to the message."""
-        return self._bytes > 0 and self._entries > 0
-
-    def consume(self, outgoing: OutgoingBatch) -> None:
-        """Deduct one slice's batch from the budget."""
+    def charge(self) -> tuple[int, int]:
+        """Return what the batch counts toward `MAX_BODY_BYTES` and toward `MAX_ENTRIES`."""
         # The successor reports no progress while it decodes, and top-k data can grow a thousandfold.
         # So each element to decode is charged at least 4 bits.
-        size = max(sum(array.nbytes for array in outgoing.body), outgoing.decoded // 2)
-        self._entries -= len(outgoing.message.dedup) + len(outgoing.message.changes)
-        if isinstance(step := outgoing.message.update, StepUpdate):
-            size *= STEP_CHARGE
-            self._entries -= len(step.encoded)
-        self._bytes -= size
-        if outgoing.rows is not None:
-            self._bytes -= outgoing.rows.nbytes
-            self._entries -= len(outgoing.rows.inline)
+        size = max(sum([array.nbytes for array in self.body]), self.decoded // 2)
+        entries = len(self.message.dedup) + len(self.message.changes)
+        if isinstance(step := self.message.update, StepUpdate):
+            size, entries = size * STEP_CHARGE, entries + len(step.encoded)
+        if self.rows is not None:
+            size, entries = size + self.rows.nbytes, entries + len(self.rows.inline)
+        return size, entries
 
 
 class BuildBatchesWork(Work):
@@ -175,11 +161,14 @@ def build_batches(
     For primaries, ``dedup`` is their table's log, and no update of theirs may be running.
     """
     batches: list[OutgoingBatch] = []
-    budget = MessageBudget()
+    size = entries = 0
     for local in slices:
-        if budget.has_room and (issued := local.replica.next_batch(now)) is not None:
+        if size >= MAX_BODY_BYTES or entries >= MAX_ENTRIES:
+            break
+        if (issued := local.replica.next_batch(now)) is not None:
             batches.append(_build(local, issued, dedup))
-            budget.consume(batches[-1])
+            more_bytes, more_entries = batches[-1].charge()
+            size, entries = size + more_bytes, entries + more_entries
     return batches
 
 

@@ -40,8 +40,10 @@ from paramserver.errors import (
 )
 from paramserver.rpc import (
     ConnectionPool,
+    DeferredResponse,
     Handler,
     HandlerResult,
+    LongPoll,
     Request,
     Response,
     await_response,
@@ -290,8 +292,10 @@ class Replicator:
         if not due:
             return []
         due.sort(key=lambda local: local.index)  # the order in which a forward pass needs them
-        batches = build_batches([r for r in due if r.primary is None], self._clock())
         primaries = [local for local in due if local.primary is not None]
+        batches: list[OutgoingBatch] = []
+        if len(primaries) < len(due):
+            batches = build_batches([r for r in due if r.primary is None], self._clock())
         table = self._store.tables.get(replicated.name)
         if table is not None and table.stopped is not None:
             return batches + build_heartbeats(primaries, self._clock())
@@ -467,30 +471,35 @@ class Replicator:
 
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
-        newest = max([batch.chain_version for batch in request.message.batches], default=0)
-        message = request.message
-        takes_time = _has_snapshot(message) or _has_update(message) or self._has_many_rows(message)
-        if self._view.map.revision >= newest and not takes_time:
-            return self._store_batches(request, {}, mismatched=False)
-        return self._receive_when_ready(request, newest)
+        if any(map(self._takes_time, request.message.batches)):
+            return self._receive_when_ready(request)
+        return self._store_batches(request, {}, mismatched=False)
 
-    def _has_many_rows(self, message: ReplicateSlices) -> bool:
-        """Return True if a message's rows were sent ahead, or have to wait for earlier rows."""
-        return any(b.rows and (b.rows.staged or self._applier.writes_rows) for b in message.batches)
+    def _takes_time(self, batch: SliceBatch) -> bool:
+        """Return True if a batch may have to wait for a map, a compiler, a replay or other rows."""
+        return (
+            batch.chain_version > self._view.map.revision
+            or batch.prev_index is None
+            or batch.update is not None
+            or self._has_many_rows(batch)
+        )
 
-    async def _receive_when_ready(
-        self, request: Request[ReplicateSlices], revision: int
-    ) -> Response:
-        wait = LONG_POLL_FRACTION * self._timeout
+    def _has_many_rows(self, batch: SliceBatch) -> bool:
+        """Return True if a batch's rows were sent ahead, or have to wait for earlier rows."""
+        return batch.rows is not None and (batch.rows.staged > 0 or self._applier.writes_rows)
+
+    async def _receive_when_ready(self, request: Request[ReplicateSlices]) -> Response:
+        batches, wait = request.message.batches, LONG_POLL_FRACTION * self._timeout
+        revision = max([batch.chain_version for batch in batches])
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
-        if _has_snapshot(request.message):
+        if any(batch.prev_index is None for batch in batches):
             await self._warm_up(request.message.table, wait)
-        if self._has_many_rows(request.message):
-            for batch in request.message.batches:
+        if any(map(self._has_many_rows, batches)):
+            for batch in batches:
                 if (rows := self._replicated(request).staged_for(batch)) is not None:
                     await asyncio.get_running_loop().run_in_executor(None, rows.merge)
             await self._applier.published.until(lambda: not self._applier.writes_rows, wait)
-        replays = await self._replay(request) if _has_update(request.message) else []
+        replays = await self._replay(request) if any(batch.update for batch in batches) else []
         replayed = {replay.index: replay for replay, matches in replays if matches}
         mismatched = len(replayed) < len(replays)
         return await await_response(self._store_batches(request, replayed, mismatched=mismatched))
@@ -578,7 +587,8 @@ class Replicator:
             except (Rejected, NotReady) as error:
                 log.debug("rejected a batch: %s", error)
             else:
-                self._applier.write_rows([replicated.slices[batch.slice].backup.rows])
+                if batch.rows is not None:
+                    self._applier.write_rows([replicated.slices[batch.slice].backup.rows])
         if replicated.remote:
             self._applier.published.notify(message.table)  # for `PullBackup`
         acked: list[int] = []
@@ -594,14 +604,12 @@ class Replicator:
                 del waiting[index]
             return not waiting
 
-        async def reply_later() -> Response:
-            published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
-            await request.wait_until(collect_acks, published, wait, lambda: replicated.transferred)
-            return Response(ReplicateSlicesReply(acked, mismatched))
-
-        return (
-            Response(ReplicateSlicesReply(acked, mismatched)) if collect_acks() else reply_later()
-        )
+        response = Response(ReplicateSlicesReply(acked, mismatched))  # `collect_acks` fills it
+        if collect_acks():
+            return response
+        published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
+        poll = LongPoll(request, collect_acks, published, wait, lambda: replicated.transferred)
+        return DeferredResponse(poll, lambda _: response)
 
 
 async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
@@ -612,11 +620,3 @@ async def _pieces_ahead(rows: OutgoingRows) -> AsyncGenerator[Piece]:
             async with aclosing(read_pinned(rows.pinned, store)) as blocks:
                 async for block in blocks:
                     yield RowPiece(SNAPSHOT_ROWS, store, len(block.keys)), block
-
-
-def _has_update(message: ReplicateSlices) -> bool:
-    return any(batch.update is not None for batch in message.batches)
-
-
-def _has_snapshot(message: ReplicateSlices) -> bool:
-    return any(batch.prev_index is None for batch in message.batches)

@@ -6,11 +6,18 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 
-from paramserver.base import POLL_INTERVAL, Backoff, Notifier, PeerId, cancel_and_wait, new_identity
+from paramserver.base import (
+    POLL_INTERVAL,
+    Backoff,
+    Notifier,
+    PeerId,
+    SerialExecutor,
+    cancel_and_wait,
+    new_identity,
+)
 from paramserver.cluster import RunEntry
 from paramserver.config import RECIPE_TASK, RunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
@@ -78,7 +85,7 @@ class WorkerRole:
     ) -> None:
         self.scope = WorkerScope(task, run)
         self._backend = backend
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")
+        self._thread = SerialExecutor("compute")
         self._opening: asyncio.Future[None]
         self._worker: RunWorker | None = None
         self._idle = Notifier()

@@ -219,9 +219,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Future[T]:
         """Run a function on the loop, and deliver its result after a random duration."""
         process = self.running()
-        if (threads := getattr(executor, "_thread_name_prefix", None)) == "storage":
+        if getattr(executor, "_thread_name_prefix", None) == "storage":
             executor = None  # these threads wait for a disk, and several of them at a time
-        if self.wrap_call is not None and threads != "compute":
+        if self.wrap_call is not None and getattr(executor, "name", None) != "compute":
             func, args = self.wrap_call(partial(func, *args)), ()
         bounds = process.min_work, process.work
         if executor is None:

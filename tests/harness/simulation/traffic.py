@@ -95,7 +95,7 @@ class _FastShardsLoop(SimulatedLoop):
     """A loop on which a shard's updates do not take the compute time of the worker in its process."""
 
     def run_in_executor(self, executor: Any, *call: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        is_applier = getattr(executor, "_thread_name_prefix", None) == "applier"
+        is_applier = getattr(executor, "name", None) == "applier"
         return super().run_in_executor(None if is_applier else executor, *call)
 
 

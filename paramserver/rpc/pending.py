@@ -122,20 +122,25 @@ class PendingRequests:
         """Remove a request that has finished or was canceled."""
         self._pending.pop(number, None)
 
-    def choose_sink(self, header: Header, remote: str) -> BodySink:
-        """Return the buffers to receive a reply's body into; ``remote`` names the peer in errors.
+    def get(self, number: int) -> PendingRequest | None:
+        """Return request ``number``, or None unless it is still waiting for its reply."""
+        pending = self._pending.get(number)
+        return None if pending is None or pending.future.done() else pending
+
+    def choose_sink(self, header: Header, size: int, remote: str) -> BodySink:
+        """Return the buffers for a reply's body of ``size`` bytes; ``remote`` names the peer in errors.
 
         Raises:
             BadMessage: The body's length differs from that of the requester's buffers.
         """
         pending = self._pending.get(header.request)
         if pending is None or pending.future.done():
-            return Discard(header.body)
+            return Discard(size)
         views = () if pending.into is None or header.flags & _INTERIM else pending.into
         expected = sum(map(len, views))
-        if expected != header.body:
+        if expected != size:
             raise BadMessage(
-                f"the reply of {remote} to {pending.name} has {header.body} bytes, not {expected}"
+                f"the reply of {remote} to {pending.name} has {size} bytes, not {expected}"
             )
         return RequesterMemory(views)
 
